@@ -292,12 +292,11 @@ fn read(path: &str) -> String {
 
 #[test]
 fn every_listed_namespace_test_exists() {
-    for list in ["netns-tests/quick.txt", "netns-tests/without-compat.txt"] {
-        for entry in read(list).lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let (file, name) = entry.split_once("::").unwrap_or_else(|| panic!("{list}: {entry} has no `::`"));
-            let test = if name.is_empty() { "\n#[test]\n".to_owned() } else { format!("\n#[test]\nfn {name}()") };
-            assert!(read(&format!("netns-tests/tests/{file}.rs")).contains(&test), "{list}: {entry} is not a test");
-        }
+    let list = "netns-tests/quick.txt";
+    for entry in read(list).lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (file, name) = entry.split_once("::").unwrap_or_else(|| panic!("{list}: {entry} has no `::`"));
+        let test = if name.is_empty() { "\n#[test]\n".to_owned() } else { format!("\n#[test]\nfn {name}()") };
+        assert!(read(&format!("netns-tests/tests/{file}.rs")).contains(&test), "{list}: {entry} is not a test");
     }
 }
 

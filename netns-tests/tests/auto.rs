@@ -21,7 +21,7 @@ const FAR: Profile = Profile { name: "far", rtt: Duration::from_millis(20), rate
 /// Waits until the `auto` service has chosen `transport`, and the reason that it reports for the choice contains
 /// `words`.
 #[track_caller]
-pub fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
+pub(crate) fn wait_for_choice(operator: &Cli, service: &str, transport: &str, words: &str) {
     wait(&format!("the service uses {transport} because {words}"), DEADLINE, || -> Result<()> {
         let found: Value = operator.json(&["services", "get", service])?;
         let reason = found["transport_reason"].as_str().unwrap_or_default();

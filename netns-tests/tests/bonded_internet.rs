@@ -12,7 +12,7 @@ use netns_tests::service::TcpService;
 use netns_tests::uplinks::wait_for_states;
 use netns_tests::world::{DEADLINE, ECHO_PORT, PRODUCT, wait};
 
-pub const GUIDE: &str = include_str!("../../docs/guide/bonded-internet.md");
+pub(crate) const GUIDE: &str = include_str!("../../docs/guide/bonded-internet.md");
 const LAN: &str = "192.168.1";
 
 #[track_caller]
@@ -27,7 +27,7 @@ fn assert_closed(from: &Host, mirror: &str) {
 }
 
 /// Makes a line drop everything, while the router's interface stays up.
-pub fn cut(carrier: &Host) {
+pub(crate) fn cut(carrier: &Host) {
     carrier
         .sh("nft 'table inet cut { chain forward { type filter hook forward priority 0; policy drop; }; }'")
         .unwrap();

@@ -11,7 +11,7 @@ const OLD: &str = "10.70.1.2:8080";
 const NEW: &str = "10.70.1.3:8080";
 
 /// Returns a head office, and restricted branches behind NAT that reach it.
-pub fn company(name: &str, sites: u8) -> (Company, Vec<Site>) {
+pub(crate) fn company(name: &str, sites: u8) -> (Company, Vec<Site>) {
     let mut company = Company::new(name).unwrap();
     let sites = company.fleet(sites, 1).unwrap();
     for branch in &sites[1..] {

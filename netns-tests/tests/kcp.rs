@@ -19,12 +19,12 @@ use serde_json::Value;
 
 use crate::paths::reports;
 
-pub const NEAR: Profile =
+pub(crate) const NEAR: Profile =
     Profile { name: "near", rtt: Duration::from_millis(10), rate_mbps: Some(300), ..Profile::CLEAN };
 const SESSION_PORT: u16 = 51840;
 
 /// Opens a flow to the echo server at this address, and waits for a first echo.
-pub fn open_echo_at(world: &World, server: IpAddr) -> TcpStream {
+pub(crate) fn open_echo_at(world: &World, server: IpAddr) -> TcpStream {
     let mut stream = world.sites.client.run(|| TcpStream::connect(at(server, ECHO_PORT))).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     assert_echoes(&mut stream);
@@ -37,7 +37,7 @@ fn open_echo(world: &World) -> TcpStream {
 }
 
 #[track_caller]
-pub fn assert_echoes(stream: &mut TcpStream) {
+pub(crate) fn assert_echoes(stream: &mut TcpStream) {
     let sent = Content::bytes(7, 20_000);
     let mut echoed = vec![0; sent.len()];
     stream.write_all(&sent).and_then(|()| stream.read_exact(&mut echoed)).unwrap();

@@ -25,15 +25,15 @@ const OWN_PORT: u16 = 7100;
 const MASQUERADE: &str = "table inet wan { chain out { type nat hook postrouting priority srcnat; \
                           oifname to-tokyo masquerade; }; }";
 
-pub fn nft(host: &Host, rules: &str) {
+pub(crate) fn nft(host: &Host, rules: &str) {
     host.sh(&format!("nft -f - <<'RULES'\n{rules}\nRULES")).unwrap();
 }
 
 /// Counts the unencrypted packets for the server's networks that arrive at a host on one interface.
-pub struct PlaintextCounter(Host);
+pub(crate) struct PlaintextCounter(Host);
 
 impl PlaintextCounter {
-    pub fn watch(host: &Host, link: &str) -> Self {
+    pub(crate) fn watch(host: &Host, link: &str) -> Self {
         let count = |to| format!("iifname {link} {to} counter name clear;");
         let rules = [count("ip daddr 10.71.2.0/23"), count("ip6 daddr { fd71:2::/64, fd71:3::/64 }")].concat();
         let chain = format!("chain watch {{ type filter hook prerouting priority raw; {rules} }}");
@@ -41,14 +41,14 @@ impl PlaintextCounter {
         Self(host.clone())
     }
 
-    pub fn packets(&self) -> u64 {
+    pub(crate) fn packets(&self) -> u64 {
         let listed: Value = serde_json::from_str(&self.0.sh("nft -j list counter inet watch clear").unwrap()).unwrap();
         listed["nftables"][1]["counter"]["packets"].as_u64().unwrap()
     }
 }
 
 /// Builds two sites with extra nftables rules on london, and waits until the services carry all traffic.
-pub fn carrying(name: &str, london_rules: &str) -> World {
+pub(crate) fn carrying(name: &str, london_rules: &str) -> World {
     let world = World::prepared(name, Profile::CLEAN, |sites| nft(&sites.london, london_rules));
     world.wait_until_carried(DEADLINE);
     world
@@ -59,14 +59,14 @@ fn seen(from: &Host, to: IpAddr) -> anyhow::Result<[IpAddr; 2]> {
     Ok([seen_from(from, at(to, MIRROR_PORT))?, ask_udp(from, at(to, DNS), b"who asks", DEADLINE)?])
 }
 
-pub fn connect(from: &Host, to: SocketAddr) -> TcpStream {
+pub(crate) fn connect(from: &Host, to: SocketAddr) -> TcpStream {
     let stream = from.run(|| TcpStream::connect_timeout(&to, DEADLINE)).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     stream
 }
 
 /// Sends one byte from one end of a connection to the other.
-pub fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
+pub(crate) fn pass(mut from: &TcpStream, mut to: &TcpStream) -> std::io::Result<()> {
     to.set_read_timeout(Some(DEADLINE))?;
     from.write_all(b"x")?;
     to.read_exact(&mut [0])

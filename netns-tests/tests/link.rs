@@ -22,20 +22,20 @@ const SERVER: &str = "10.71.99.1";
 const SERVER_NET: &str = "10.71.99.0/24";
 
 /// Hosts around one router, which stands for the Internet.
-pub struct Internet {
+pub(crate) struct Internet {
     router: Host,
     networks: u8,
     lab: Lab,
 }
 
-pub struct Member {
+pub(crate) struct Member {
     pub host: Host,
     agent: Option<Agent>,
     pub cli: Cli,
 }
 
 impl Internet {
-    pub fn new(name: &str) -> Internet {
+    pub(crate) fn new(name: &str) -> Internet {
         let mut lab = Lab::new(name).unwrap();
         let router = lab.host("router").unwrap();
         router.forward().unwrap();
@@ -43,7 +43,7 @@ impl Internet {
     }
 
     /// Adds a host whose default route leads to `gateway`.
-    pub fn attach(&mut self, name: &str, gateway: &Host) -> Host {
+    pub(crate) fn attach(&mut self, name: &str, gateway: &Host) -> Host {
         self.networks += 1;
         let (host, net) = (self.lab.host(name).unwrap(), self.networks);
         self.lab.veth(&host, gateway, &[&format!("10.71.{net}.2/24")], &[&format!("10.71.{net}.1/24")]).unwrap();
@@ -51,12 +51,12 @@ impl Internet {
         host
     }
 
-    pub fn public(&mut self, name: &str) -> Host {
+    pub(crate) fn public(&mut self, name: &str) -> Host {
         self.attach(name, &self.router.clone())
     }
 
     /// Adds a router that masquerades. The Internet has no route to the hosts behind it.
-    pub fn nat(&mut self, name: &str) -> Host {
+    pub(crate) fn nat(&mut self, name: &str) -> Host {
         self.nat_with(name, "masquerade")
     }
 
@@ -73,7 +73,7 @@ impl Internet {
     }
 
     /// Makes the hosts a cluster, which the first one founds.
-    pub fn cluster<const N: usize>(&self, hosts: [Host; N]) -> [Member; N] {
+    pub(crate) fn cluster<const N: usize>(&self, hosts: [Host; N]) -> [Member; N] {
         let license = default_license(self.lab.scratch());
         let members = hosts.map(|host| Member {
             agent: Some(self.start(&host)),
@@ -111,7 +111,7 @@ fn wait_until_carried(source: &Member) {
 }
 
 /// Waits until `from` reaches the peer over a path that `is_wanted` accepts, and returns that path.
-pub fn wait_for_path(from: &Member, peer: &str, is_wanted: impl Fn(&str) -> bool) -> String {
+pub(crate) fn wait_for_path(from: &Member, peer: &str, is_wanted: impl Fn(&str) -> bool) -> String {
     let mut path = String::new();
     wait("the peer is reached", DEADLINE, || {
         let peer: Value = from.cli.json(&["peers", "get", peer])?;

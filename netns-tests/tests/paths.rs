@@ -21,7 +21,7 @@ use serde_json::Value;
 const SILENCE: &str = "the target peer is not responding";
 
 /// Succeeds if `status`, `services list` and `routes explain` agree that the path to tokyo works, or that it does not.
-pub fn reports(operator: &Cli, works: bool) -> Result<()> {
+pub(crate) fn reports(operator: &Cli, works: bool) -> Result<()> {
     let status = operator.run(&["status"])?.stdout;
     ensure!(status.contains(SILENCE) != works, "{status}");
     let services: Value = operator.json(&["services", "list"])?;

@@ -10,13 +10,13 @@ use netns_tests::lab::Host;
 
 /// The only flag that a segment has.
 #[derive(Clone, Copy)]
-pub enum Flag {
+pub(crate) enum Flag {
     Syn = 0x02,
     Ack = 0x10,
 }
 
 /// A segment without data, and the raw socket that sends it.
-pub struct RawSegment {
+pub(crate) struct RawSegment {
     pub socket: Socket,
     bytes: Vec<u8>,
     to: SocketAddrV4,
@@ -24,7 +24,7 @@ pub struct RawSegment {
 
 impl RawSegment {
     /// The source need not be an address of the host.
-    pub fn new(host: &Host, from: SocketAddrV4, to: SocketAddrV4, flag: Flag) -> io::Result<Self> {
+    pub(crate) fn new(host: &Host, from: SocketAddrV4, to: SocketAddrV4, flag: Flag) -> io::Result<Self> {
         const IP_FIELDS: [u8; 12] = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, TCP, 0, 0];
         let tcp_fields = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, flag as u8, 0xff, 0xff, 0, 0, 0, 0];
         let addresses = [from.ip().octets(), to.ip().octets()].concat();
@@ -38,7 +38,7 @@ impl RawSegment {
         Ok(Self { socket, bytes, to })
     }
 
-    pub fn send(&self) -> io::Result<()> {
+    pub(crate) fn send(&self) -> io::Result<()> {
         self.socket.send_to(&self.bytes, &self.to.into()).map(drop)
     }
 }

@@ -9,7 +9,7 @@ use std::{future::Future, process::Command, sync::mpsc, thread::JoinHandle};
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread in a new network namespace with loopback up. Dropping it ends the thread and the namespace. Requires root.
-pub struct Namespace {
+pub(crate) struct Namespace {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
     /// The thread id. `ip link set … netns <id>` moves a link into this namespace.
@@ -17,7 +17,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (ready, id) = mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -30,7 +30,7 @@ impl Namespace {
     }
 
     /// Runs `job` in the namespace, and panics if `job` panics.
-    pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
+    pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (send, result) = mpsc::channel();
         let job = Box::new(move || {
             let _ = send.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job)));
@@ -40,11 +40,11 @@ impl Namespace {
     }
 
     /// Starts a thread in the namespace.
-    pub fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         self.run(move || drop(std::thread::spawn(job)));
     }
 
-    pub fn sh(&self, command: &str) -> String {
+    pub(crate) fn sh(&self, command: &str) -> String {
         let command = command.to_owned();
         self.run(move || sh(&command))
     }
@@ -58,7 +58,7 @@ impl Drop for Namespace {
 }
 
 /// Runs `test` on a new thread in a new network namespace with loopback up. Needs root.
-pub fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
+pub(crate) fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
     let thread = std::thread::spawn(move || {
         enter_new_namespace();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -77,7 +77,7 @@ fn enter_new_namespace() {
 }
 
 /// Runs a shell command in this thread's namespace, and returns its output.
-pub fn sh(command: &str) -> String {
+pub(crate) fn sh(command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).output().expect("sh runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
@@ -85,7 +85,7 @@ pub fn sh(command: &str) -> String {
 }
 
 /// Returns the settings that an agent gives its data plane by default.
-pub fn engine_setup(local: PeerId, key: SigningKey) -> EngineSetup {
+pub(crate) fn engine_setup(local: PeerId, key: SigningKey) -> EngineSetup {
     EngineSetup {
         local,
         key,

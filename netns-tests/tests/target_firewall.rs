@@ -21,7 +21,7 @@ use socket2::SockRef;
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_V6];
 
 /// Gives tokyo a firewall that forwards only the client's traffic from the tunnel, and accepts no input from there.
-pub fn guarded(name: &str) -> World {
+pub(crate) fn guarded(name: &str) -> World {
     let world = World::new(name, Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let rules = format!(
@@ -39,26 +39,26 @@ pub fn guarded(name: &str) -> World {
     world
 }
 
-pub fn nft(host: &Host, commands: &str) -> String {
+pub(crate) fn nft(host: &Host, commands: &str) -> String {
     host.sh(&format!("nft '{commands}'")).unwrap()
 }
 
 /// Replaces the rules of a chain with one for each address of the client.
-pub fn set_rule(tokyo: &Host, chain: &str, rest: &str) {
+pub(crate) fn set_rule(tokyo: &Host, chain: &str, rest: &str) {
     let add = |client: &str| format!("add rule inet fw {chain} {client} {rest}");
     let rules = [format!("ip saddr {CLIENT}"), format!("ip6 saddr {CLIENT_V6}")].map(|client| add(&client));
     nft(tokyo, &format!("flush chain inet fw {chain}; {}", rules.join("; ")));
 }
 
-pub fn has_counted(tokyo: &Host, counter: &str) -> bool {
+pub(crate) fn has_counted(tokyo: &Host, counter: &str) -> bool {
     !nft(tokyo, &format!("list counter inet fw {counter}")).contains("packets 0 ")
 }
 
-pub fn echo(mut stream: &TcpStream) -> Result<(), ErrorKind> {
+pub(crate) fn echo(mut stream: &TcpStream) -> Result<(), ErrorKind> {
     stream.write_all(&[7; 5000]).and_then(|()| stream.read_exact(&mut [0; 5000])).map_err(|e| e.kind())
 }
 
-pub fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
+pub(crate) fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
     let stream = client.run(|| TcpStream::connect_timeout(&to, DEADLINE)).map_err(|e| e.kind())?;
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     echo(&stream).map(|()| stream)
@@ -66,7 +66,7 @@ pub fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
 
 /// A first connection gets an early SYN-ACK, so it is reset instead of refused.
 #[track_caller]
-pub fn assert_rejected(client: &Host, to: SocketAddr) {
+pub(crate) fn assert_rejected(client: &Host, to: SocketAddr) {
     let error = open(client, to).err();
     let is_rejected =
         matches!(error, Some(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe));

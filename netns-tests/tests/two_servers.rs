@@ -6,18 +6,18 @@ use netns_tests::world::PRODUCT;
 use serde_json::Value;
 
 /// The addresses of london and tokyo.
-pub const IPV4: [&str; 2] = ["198.51.100.10", "203.0.113.20"];
-pub const IPV6: [&str; 2] = ["2001:db8:1::10", "2001:db8:2::20"];
-pub const VPN: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
-pub const NAMES: [&str; 2] = ["london", "tokyo"];
+pub(crate) const IPV4: [&str; 2] = ["198.51.100.10", "203.0.113.20"];
+pub(crate) const IPV6: [&str; 2] = ["2001:db8:1::10", "2001:db8:2::20"];
+pub(crate) const VPN: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
+pub(crate) const NAMES: [&str; 2] = ["london", "tokyo"];
 
 /// Drops what matches in the Internet between the servers.
-pub fn block(way: &Way, matching: &str) {
+pub(crate) fn block(way: &Way, matching: &str) {
     let chain = format!("type filter hook forward priority 0; meta l4proto {{ tcp, udp }} {matching} reject");
     way.internet().sh(&format!("nft 'table inet closed {{ chain forward {{ {chain}; }}; }}'")).unwrap();
 }
 
-pub fn wait_until_each_sees_the_other(way: &Way, addresses: [&str; 2]) {
+pub(crate) fn wait_until_each_sees_the_other(way: &Way, addresses: [&str; 2]) {
     for (client, server) in [(0, 1), (1, 0)] {
         let _mirror = Mirror::start(way.shell(NAMES[server]).host(), addresses[server]).unwrap();
         wait_for_source(way.shell(NAMES[client]).host(), addresses[server], addresses[client]);
@@ -25,7 +25,7 @@ pub fn wait_until_each_sees_the_other(way: &Way, addresses: [&str; 2]) {
 }
 
 /// Imitates the rules with which Tailscale drops its range on other interfaces.
-pub fn guard_vpn(way: &Way) {
+pub(crate) fn guard_vpn(way: &Way) {
     for (name, own) in NAMES.into_iter().zip(VPN) {
         let rules = format!(
             "iptables -N ts-input && iptables -A INPUT -j ts-input && iptables -A ts-input -i lo -s {own} -j ACCEPT && \

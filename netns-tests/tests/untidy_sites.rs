@@ -13,13 +13,13 @@ use std::net::IpAddr;
 
 /// Runs a command, whose arguments are separated by spaces, and returns all of its output.
 #[track_caller]
-pub fn run(site: &Site, command: &str) -> String {
+pub(crate) fn run(site: &Site, command: &str) -> String {
     let ran = site.cli.run(&Vec::from_iter(command.split(' '))).unwrap();
     assert!(ran.exit == 0 || command == "doctor", "{ran:?}");
     ran.stdout + &ran.stderr
 }
 
-pub fn file(company: &Company, name: &str, text: &str) -> String {
+pub(crate) fn file(company: &Company, name: &str, text: &str) -> String {
     let path = company.lab.scratch().join(name);
     std::fs::write(&path, text).unwrap();
     path.display().to_string()
@@ -37,7 +37,7 @@ fn vlan(company: &mut Company, router: &Host, n: u8) -> (Host, TcpService, Datag
 }
 
 /// Returns whom the server in network `n` sees by TCP and by UDP.
-pub fn seen(from: &Host, n: u8) -> [Option<IpAddr>; 2] {
+pub(crate) fn seen(from: &Host, n: u8) -> [Option<IpAddr>; 2] {
     let by_tcp = seen_from_within(from, at(address(n, 2), MIRROR_PORT), ATTEMPT);
     [by_tcp.ok(), ask_udp(from, at(address(n, 2), DNS), b"who asks", SHORT).ok()]
 }
@@ -52,7 +52,7 @@ fn reaches(from: &Host, n: u8, seen_as: IpAddr) {
 }
 
 /// Starts to count the packets for the company's networks that reach the internet, and returns a check that none has.
-pub fn watch_for_leaks(company: &Company) -> impl Fn() + use<> {
+pub(crate) fn watch_for_leaks(company: &Company) -> impl Fn() + use<> {
     let internet = company.internet.clone();
     // While a peer is down, agents try its LAN address too. Those calls are their own, and encrypted.
     let table = "table ip leaks { set seen { typeof ip saddr . ip daddr . meta l4proto . th dport; flags dynamic; }; \

@@ -21,7 +21,7 @@ const SAT: &str = UPLINKS[0];
 const LTE: &str = UPLINKS[1];
 const FILE_BYTES: u64 = 2_000_000;
 
-pub fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
+pub(crate) fn site(name: &str, uplinks: usize, family: Family) -> (World, Vec<Wan>) {
     let links = [40, 60, 20].map(|rtt_ms| Link::constant("uplink", 8.0, rtt_ms));
     let (sites, wans) = build(Lab::new(name).unwrap(), &links[..uplinks], family).unwrap();
     let license = default_license(sites.lab.scratch());

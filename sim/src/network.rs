@@ -68,30 +68,30 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub fn new(rng: Rng, max_latency: Duration) -> Self {
+    pub(crate) fn new(rng: Rng, max_latency: Duration) -> Self {
         let (now, lines, links, sockets, in_flight) = Default::default();
         Self { now, rng, max_latency, lines, links, sockets, in_flight }
     }
 
-    pub fn line(&mut self, host: IpAddr) -> &mut Line {
+    pub(crate) fn line(&mut self, host: IpAddr) -> &mut Line {
         line_of(&mut self.lines, host)
     }
 
-    pub fn link(&mut self, from: IpAddr, to: IpAddr) -> &mut Link {
+    pub(crate) fn link(&mut self, from: IpAddr, to: IpAddr) -> &mut Link {
         self.links.entry((from, to)).or_default()
     }
 
-    pub fn set_state(&mut self, from: IpAddr, to: IpAddr, state: LinkState) {
+    pub(crate) fn set_state(&mut self, from: IpAddr, to: IpAddr, state: LinkState) {
         self.link(from, to).state = state;
         let held = take(&mut self.link(from, to).held);
         self.in_flight.entry(self.now).or_default().extend(held);
     }
 
-    pub fn admits_connection(&mut self, from: IpAddr, to: IpAddr) -> bool {
+    pub(crate) fn admits_connection(&mut self, from: IpAddr, to: IpAddr) -> bool {
         !self.link(from, to).blocks_connections && self.line(to).nat == Nat::None
     }
 
-    pub fn take_bytes(&mut self, one: IpAddr, other: IpAddr) -> LinkBytes {
+    pub(crate) fn take_bytes(&mut self, one: IpAddr, other: IpAddr) -> LinkBytes {
         let mut bytes = LinkBytes::default();
         for (from, to) in [(one, other), (other, one)] {
             bytes.tcp += self.link(from, to).tcp_bytes.swap(0, Relaxed);
@@ -100,7 +100,7 @@ impl Network {
         bytes
     }
 
-    pub fn bind(&mut self, mut at: SocketAddr) -> (SocketAddr, UnboundedReceiver<(Way, Vec<u8>)>) {
+    pub(crate) fn bind(&mut self, mut at: SocketAddr) -> (SocketAddr, UnboundedReceiver<(Way, Vec<u8>)>) {
         while at.port() == 0 {
             let drawn = SocketAddr::new(at.ip(), 32_768 + self.rng.below(16_384) as u16);
             if self.sockets.get(&drawn).is_none_or(UnboundedSender::is_closed) {
@@ -113,7 +113,7 @@ impl Network {
     }
 
     /// Sends a datagram. One with a hop limit opens the sender's NAT, and gets no further.
-    pub fn send(&mut self, from: SocketAddr, to: SocketAddr, hop_limit: Option<u8>, payload: &[u8]) {
+    pub(crate) fn send(&mut self, from: SocketAddr, to: SocketAddr, hop_limit: Option<u8>, payload: &[u8]) {
         tracing::trace!(%from, %to, bytes = payload.len(), "UDP");
         let line = line_of(&mut self.lines, from.ip());
         if line.condition == Condition::BlocksUdp || payload.len() > PAYLOAD_MAX_BYTES {
@@ -130,7 +130,7 @@ impl Network {
     }
 
     /// Delivers the datagrams that are due.
-    pub fn step(&mut self, now: Mono) {
+    pub(crate) fn step(&mut self, now: Mono) {
         self.now = now;
         while let Some(due) = self.in_flight.first_entry().filter(|first| *first.key() <= now) {
             for datagram in due.remove() {

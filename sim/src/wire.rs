@@ -23,7 +23,7 @@ pub(crate) struct Counted {
 
 impl Counted {
     /// Begins with this end's share of the segments that open and close a connection.
-    pub fn boxed(inner: BoxStream, sent: Arc<AtomicU64>) -> BoxStream {
+    pub(crate) fn boxed(inner: BoxStream, sent: Arc<AtomicU64>) -> BoxStream {
         sent.fetch_add(2 * HEADER_BYTES as u64, Ordering::Relaxed);
         Box::new(Self { inner, sent })
     }

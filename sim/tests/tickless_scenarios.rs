@@ -29,7 +29,7 @@ fn run(name: &str, seeds: Range<u64>) {
 /// Declares a test for each scenario, and `TESTED`, which names them.
 macro_rules! scenarios {
     ($($name:ident: $seeds:expr;)*) => {
-        pub const TESTED: &[&str] = &[$(stringify!($name)),*];
+        pub(crate) const TESTED: &[&str] = &[$(stringify!($name)),*];
 
         $(#[test]
         fn $name() {

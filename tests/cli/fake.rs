@@ -17,23 +17,23 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-pub const LONDON: &str = "peer_01AAAAAAAAAAAAAAAAAAAAAAAA";
-pub const TOKYO: &str = "peer_01BBBBBBBBBBBBBBBBBBBBBBBB";
-pub const SVC: &str = "svc_01CCCCCCCCCCCCCCCCCCCCCCCC";
-pub const SVC2: &str = "svc_01DDDDDDDDDDDDDDDDDDDDDDDD";
-pub const CLUSTER: &str = "clu_01EEEEEEEEEEEEEEEEEEEEEEEE";
-pub const SECRET: &str = "sec_verysecretverysecret";
+pub(crate) const LONDON: &str = "peer_01AAAAAAAAAAAAAAAAAAAAAAAA";
+pub(crate) const TOKYO: &str = "peer_01BBBBBBBBBBBBBBBBBBBBBBBB";
+pub(crate) const SVC: &str = "svc_01CCCCCCCCCCCCCCCCCCCCCCCC";
+pub(crate) const SVC2: &str = "svc_01DDDDDDDDDDDDDDDDDDDDDDDD";
+pub(crate) const CLUSTER: &str = "clu_01EEEEEEEEEEEEEEEEEEEEEEEE";
+pub(crate) const SECRET: &str = "sec_verysecretverysecret";
 
 /// A request that the fake agent received.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub(crate) struct Seen {
     pub line: String,
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
 
 impl Seen {
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap()
     }
 }
@@ -50,13 +50,13 @@ struct State {
 
 /// A fake agent for CLI tests. It accepts only the access token that it issued last, `token-N`.
 #[derive(Clone)]
-pub struct FakeAgent {
+pub(crate) struct FakeAgent {
     pub port: u16,
     state: Arc<Mutex<State>>,
 }
 
 impl FakeAgent {
-    pub fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         listener.set_nonblocking(true).unwrap();
@@ -98,51 +98,51 @@ impl FakeAgent {
 
     /// Makes the fake agent return a canned response to matching requests, without checking their token. `line` is
     /// `METHOD PATH`, or `METHOD PATH @PEER` for a request that is forwarded to a peer.
-    pub fn on(&self, line: &str, status: u16, body: Value) -> &Self {
+    pub(crate) fn on(&self, line: &str, status: u16, body: Value) -> &Self {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.state.lock().unwrap().responses.insert(line.to_owned(), (status, body));
         self
     }
 
     /// Makes the fake agent respond to requests that match `line` with status 200 and a plain-text body.
-    pub fn on_text(&self, line: &str, body: &str) -> &Self {
+    pub(crate) fn on_text(&self, line: &str, body: &str) -> &Self {
         self.state.lock().unwrap().responses.insert(line.to_owned(), (200, body.to_owned()));
         self
     }
 
     /// Adds a license warning to every later authenticated response.
-    pub fn warn_of_license(&self, state: &str) -> &Self {
+    pub(crate) fn warn_of_license(&self, state: &str) -> &Self {
         self.state.lock().unwrap().license_state = Some(state.to_owned());
         self
     }
 
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<Seen> {
         self.state.lock().unwrap().seen.clone()
     }
 
     /// Returns the request that the fake agent received and that matches `line`, which gives the HTTP method and path.
     /// Panics unless there is exactly one.
-    pub fn one(&self, line: &str) -> Seen {
+    pub(crate) fn one(&self, line: &str) -> Seen {
         let mut found = self.seen().into_iter().filter(|s| s.line == line).collect::<Vec<_>>();
         assert_eq!(found.len(), 1, "{line} in {:?}", self.seen().iter().map(|s| &s.line).collect::<Vec<_>>());
         found.remove(0)
     }
 
-    pub fn count(&self, line: &str) -> usize {
+    pub(crate) fn count(&self, line: &str) -> usize {
         self.seen().iter().filter(|s| s.line == line).count()
     }
 
     /// Makes the fake agent reject the first access token that it issued as expired.
-    pub fn expire_first_token(&self) {
+    pub(crate) fn expire_first_token(&self) {
         self.state.lock().unwrap().is_first_expired = true;
     }
 
     /// Makes the fake agent reject every access token that it has issued so far.
-    pub fn forget_tokens(&self) {
+    pub(crate) fn forget_tokens(&self) {
         self.state.lock().unwrap().tokens_given += 1;
     }
 }
@@ -219,12 +219,12 @@ fn authorized(seen: &Seen) -> (u16, Value) {
     }
 }
 
-pub fn london() -> Value {
+pub(crate) fn london() -> Value {
     json!({"id":LONDON,"name":"london","is_local":true,"endpoints":["10.0.0.1:8080"],"address":"10.0.0.1:8080",
         "status":"healthy","version":"v0.1.0","qos_enabled":true})
 }
 
-pub fn tokyo() -> Value {
+pub(crate) fn tokyo() -> Value {
     json!({"id":TOKYO,"name":"tokyo","is_local":false,"endpoints":["10.0.0.2:8080"],"address":"10.0.0.2:8080",
         "status":"healthy","version":"v0.1.0","rtt_ms":150.25,"last_seen":"2026-01-01T00:00:00Z","from_the_future":1})
 }
@@ -237,14 +237,14 @@ fn service(id: &str, name: &str) -> Value {
         "state":"active","route_count":2})
 }
 
-pub fn whole(id: &str, name: &str, routes: &[Value]) -> Value {
+pub(crate) fn whole(id: &str, name: &str, routes: &[Value]) -> Value {
     let mut service = service(id, name);
     service["routes"] = json!(routes);
     service
 }
 
 /// Returns a port on which nothing listens. It stays bound until the tests end, so no other program can take it.
-pub fn closed_port() -> u16 {
+pub(crate) fn closed_port() -> u16 {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
     let port = socket.local_addr().unwrap().as_socket().unwrap().port();
@@ -253,11 +253,11 @@ pub fn closed_port() -> u16 {
 }
 
 /// An operator's machine in a test: a temporary home directory, in which the real CLI runs and keeps its files.
-pub struct Workstation {
+pub(crate) struct Workstation {
     home: tempfile::TempDir,
 }
 
-pub struct Ran {
+pub(crate) struct Ran {
     pub code: i32,
     pub out: String,
     pub err: String,
@@ -265,12 +265,12 @@ pub struct Ran {
 
 impl Ran {
     #[track_caller]
-    pub fn ok(self) -> Self {
+    pub(crate) fn ok(self) -> Self {
         assert_eq!(self.code, 0, "stdout: {}\nstderr: {}", self.out, self.err);
         self
     }
     #[track_caller]
-    pub fn fails(self, code: i32, first_line: &str) -> Self {
+    pub(crate) fn fails(self, code: i32, first_line: &str) -> Self {
         assert_eq!(self.err.lines().next(), Some(first_line), "{}", self.err);
         assert_eq!(self.code, code, "{}", self.err);
         assert!(self.err.lines().count() <= 8, "{}", self.err);
@@ -278,22 +278,22 @@ impl Ran {
         self
     }
     #[track_caller]
-    pub fn says(&self, on_stderr: &str) {
+    pub(crate) fn says(&self, on_stderr: &str) {
         assert!(self.err.contains(on_stderr), "{}", self.err);
     }
     #[track_caller]
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("{e}: {}", self.out))
     }
 }
 
 impl Workstation {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { home: tempfile::tempdir().unwrap() }
     }
 
     /// Creates a test workstation with a CLI config file whose current cluster lists the given peers.
-    pub fn with_cluster(peers: &[(&str, u16)]) -> Self {
+    pub(crate) fn with_cluster(peers: &[(&str, u16)]) -> Self {
         let station = Self::new();
         let mut text = format!(
             "current_cluster: {CLUSTER}\nclusters:\n  {CLUSTER}:\n    cluster_id: {CLUSTER}\n    customer_id: cust_1\n    \
@@ -306,42 +306,42 @@ impl Workstation {
         station
     }
 
-    pub fn write_config(&self, text: &str, mode: u32) {
+    pub(crate) fn write_config(&self, text: &str, mode: u32) {
         use std::os::unix::fs::PermissionsExt;
         fs::create_dir_all(self.config().parent().unwrap()).unwrap();
         fs::write(self.config(), text).unwrap();
         fs::set_permissions(self.config(), fs::Permissions::from_mode(mode)).unwrap();
     }
 
-    pub fn config(&self) -> PathBuf {
+    pub(crate) fn config(&self) -> PathBuf {
         self.home.path().join(".config/arctic/config.yaml")
     }
 
-    pub fn config_text(&self) -> String {
+    pub(crate) fn config_text(&self) -> String {
         fs::read_to_string(self.config()).unwrap()
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
 
-    pub fn file(&self, name: &str, text: &str) -> String {
+    pub(crate) fn file(&self, name: &str, text: &str) -> String {
         fs::write(self.path(name), text).unwrap();
         self.path(name).display().to_string()
     }
 
-    pub fn command(&self, args: &[&str]) -> Command {
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_arctic"));
         command.args(args).env_clear().env("HOME", self.home.path()).stdin(Stdio::null());
         command
     }
 
-    pub fn run(&self, line: &str) -> Ran {
+    pub(crate) fn run(&self, line: &str) -> Ran {
         self.args(&line.split_whitespace().collect::<Vec<_>>())
     }
 
     /// Runs a command on a pseudo-terminal (via util-linux `script`) with `typed` as its input. `out` includes stderr.
-    pub fn at_terminal(&self, line: &str, typed: &str) -> Ran {
+    pub(crate) fn at_terminal(&self, line: &str, typed: &str) -> Ran {
         let shell_line = format!("'{}' {line}", env!("CARGO_BIN_EXE_arctic"));
         let mut script = Command::new("script");
         script
@@ -356,23 +356,23 @@ impl Workstation {
         ran(child.wait_with_output().unwrap())
     }
 
-    pub fn args(&self, args: &[&str]) -> Ran {
+    pub(crate) fn args(&self, args: &[&str]) -> Ran {
         ran(self.command(args).output().unwrap())
     }
 }
 
-pub fn ran(output: Output) -> Ran {
+pub(crate) fn ran(output: Output) -> Ran {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     Ran { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
 }
 
-pub fn mode(path: &Path) -> u32 {
+pub(crate) fn mode(path: &Path) -> u32 {
     use std::os::unix::fs::PermissionsExt;
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
 /// Returns the description, `operator@<hostname>`, that the CLI gives to a credential that it creates for its own user.
 /// The name is `operator` because `Workstation::command` leaves `USER` unset.
-pub fn own_description() -> String {
+pub(crate) fn own_description() -> String {
     format!("operator@{}", fs::read_to_string("/proc/sys/kernel/hostname").unwrap().trim())
 }

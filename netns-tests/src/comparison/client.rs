@@ -16,12 +16,12 @@ use crate::lab::Host;
 /// How often a waiting client asks whether it should give up.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// Probes of a protocol without ports use these numbers, for which the kernel has no handler.
-pub const RAW_PROTOCOLS: [u8; 4] = [251, 252, 253, 254];
+pub(crate) const RAW_PROTOCOLS: [u8; 4] = [251, 252, 253, 254];
 /// Their requests begin with the flow's number, as two bytes, and this.
-pub const RAW_REQUEST_TAG: &[u8] = b"?\n";
+pub(crate) const RAW_REQUEST_TAG: &[u8] = b"?\n";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     Tcp,
     Udp,
     UnfragmentedUdp,
@@ -32,7 +32,7 @@ pub enum Kind {
 
 /// What a client does while its request has no response.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Persistence {
+pub(crate) enum Persistence {
     /// It retransmits until a rule has dropped any packet of its flow.
     UntilDropped,
     DespiteDrops,
@@ -40,7 +40,7 @@ pub enum Persistence {
     Once,
 }
 
-pub enum Reply {
+pub(crate) enum Reply {
     /// What the server has put before the request. It is empty for a ping.
     Response(String),
     Error(io::Error),
@@ -48,7 +48,7 @@ pub enum Reply {
     Silence,
 }
 
-pub struct Request {
+pub(crate) struct Request {
     pub kind: Kind,
     pub server: SocketAddr,
     /// The name by which the server knows the flow.
@@ -58,7 +58,7 @@ pub struct Request {
     pub padding_bytes: usize,
 }
 
-pub struct Client {
+pub(crate) struct Client {
     /// The owner binds it before the first request.
     pub socket: Socket,
     request: Request,
@@ -67,7 +67,7 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn open(host: &Host, request: Request) -> Result<Client> {
+    pub(crate) fn open(host: &Host, request: Request) -> Result<Client> {
         let family = Family::of(request.server.ip());
         let (kind, protocol) = match request.kind {
             Kind::Tcp => (Type::STREAM, Protocol::TCP),
@@ -89,16 +89,16 @@ impl Client {
         Ok(Client { socket, request, requests: 0, received: vec![] })
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.request.name
     }
 
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.socket.peer_addr().is_ok()
     }
 
     /// Sends a request, and waits for its reply. `gives_up` is told how long the client has waited.
-    pub fn ask(
+    pub(crate) fn ask(
         &mut self,
         persistence: Persistence,
         mut gives_up: impl FnMut(Duration) -> Result<bool>,
@@ -136,7 +136,7 @@ impl Client {
     }
 
     /// Returns true if this line has arrived from the server.
-    pub fn has_received(&mut self, line: &str) -> Result<bool> {
+    pub(crate) fn has_received(&mut self, line: &str) -> Result<bool> {
         self.receive()?;
         Ok(String::from_utf8_lossy(&self.received).contains(line))
     }

@@ -13,7 +13,7 @@ use super::plan::{DualStack, GATEWAY_WAN, port};
 const TESTS_AT_ONCE: usize = 4;
 
 /// Requires that `doctor` has a finding and `test` fails for each probe that has failed only with Arctic.
-pub fn explain_failures(pair: &mut Pair) -> Result<()> {
+pub(crate) fn explain_failures(pair: &mut Pair) -> Result<()> {
     let (network, mut failed) = (pair.networks[1], std::mem::take(&mut pair.failed_with_arctic));
     // `test` cannot know the size of a client's datagrams.
     failed.retain(|probe| probe.kind != Kind::UnfragmentedUdp);
@@ -29,7 +29,7 @@ pub fn explain_failures(pair: &mut Pair) -> Result<()> {
 }
 
 /// Requires that `test` passes for exactly those of the probes that get a response through Arctic.
-pub fn agree_with_test(pair: &mut Pair, probes: &[Probe]) -> Result<()> {
+pub(crate) fn agree_with_test(pair: &mut Pair, probes: &[Probe]) -> Result<()> {
     let outcomes = in_parallel(probes, |probe| probe.run(pair.networks[1]))?;
     let passes = outcomes.iter().map(|outcome| matches!(outcome, Outcome::Answered { by, .. } if by == "servers"));
     compare_with_test(pair, Vec::from_iter(probes.iter().copied().zip(passes)))

@@ -11,19 +11,19 @@ use super::client::RAW_PROTOCOLS;
 use crate::lab::Host;
 
 /// The nftables verdict that drops a packet and reports it to the [`DropLog`].
-pub const DROP: &str = "log group 7 queue-threshold 1 drop";
+pub(crate) const DROP: &str = "log group 7 queue-threshold 1 drop";
 const GROUP: u8 = 7;
 const NETLINK_HEADER_BYTES: usize = 16;
 const NETFILTER_HEADER_BYTES: usize = 4;
 const BUFFER_BYTES: usize = 32 << 20;
 
-pub struct DropLog {
+pub(crate) struct DropLog {
     socket: Socket,
     ports: Mutex<BTreeSet<u16>>,
 }
 
 impl DropLog {
-    pub fn open(host: &Host) -> Result<DropLog> {
+    pub(crate) fn open(host: &Host) -> Result<DropLog> {
         let socket =
             host.run(|| Socket::new(libc::AF_NETLINK.into(), Type::RAW, Some(libc::NETLINK_NETFILTER.into())))?;
         rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES)?;
@@ -46,7 +46,7 @@ impl DropLog {
     }
 
     /// Returns true if a packet from or to this port has been dropped. The identifier of a ping counts as its port.
-    pub fn contains(&self, port: u16) -> Result<bool> {
+    pub(crate) fn contains(&self, port: u16) -> Result<bool> {
         let mut ports = self.ports.lock().expect("the mutex is not poisoned");
         let mut message = [0; 512];
         loop {
@@ -84,12 +84,12 @@ fn ports_of(packet: &[u8]) -> Option<[u16; 2]> {
 }
 
 /// Returns how many packets the reverse-path filter of a host has dropped.
-pub fn reverse_path_drops(host: &Host) -> Result<u64> {
+pub(crate) fn reverse_path_drops(host: &Host) -> Result<u64> {
     netstat(host, "IPReversePathFilter")
 }
 
 /// Returns how many SYN and SYN-ACK segments a host has retransmitted.
-pub fn syn_retransmits(host: &Host) -> Result<u64> {
+pub(crate) fn syn_retransmits(host: &Host) -> Result<u64> {
     netstat(host, "TCPSynRetrans")
 }
 

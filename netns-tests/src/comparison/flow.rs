@@ -13,7 +13,7 @@ use super::plan::{Address, DualStack, Family, GATEWAY_WAN};
 use crate::deadline::DEADLINE;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Probe {
+pub(crate) struct Probe {
     pub kind: Kind,
     pub family: Family,
     pub from: Address,
@@ -23,7 +23,7 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub fn run(self, network: &Network) -> Result<Outcome> {
+    pub(crate) fn run(self, network: &Network) -> Result<Outcome> {
         Flow::new(network, self)?.ask()
     }
 }
@@ -42,7 +42,7 @@ impl fmt::Display for Probe {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The server on the host `by` received the request from the address `source`.
     Answered {
         by: String,
@@ -63,13 +63,13 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    pub fn is_answered_by(&self, host: &str) -> bool {
+    pub(crate) fn is_answered_by(&self, host: &str) -> bool {
         matches!(self, Outcome::Answered { by, .. } if by == host)
     }
 }
 
 /// The client's socket of a probe, which can ask more than once.
-pub struct Flow<'a> {
+pub(crate) struct Flow<'a> {
     pub probe: Probe,
     pub source_port: u16,
     pub network: &'a Network,
@@ -77,11 +77,11 @@ pub struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
-    pub fn new(network: &'a Network, probe: Probe) -> Result<Flow<'a>> {
+    pub(crate) fn new(network: &'a Network, probe: Probe) -> Result<Flow<'a>> {
         Flow::from_port(network, probe, network.unused_port()?)
     }
 
-    pub fn from_port(network: &'a Network, probe: Probe, source_port: u16) -> Result<Flow<'a>> {
+    pub(crate) fn from_port(network: &'a Network, probe: Probe, source_port: u16) -> Result<Flow<'a>> {
         let Probe { kind, family, from, to, port, padding_bytes } = probe;
         let name = SocketAddr::new(from.ip(family), source_port).to_string();
         let request = Request { kind, server: SocketAddr::new(to.ip(family), port), name, source_port, padding_bytes };
@@ -96,24 +96,24 @@ impl<'a> Flow<'a> {
     }
 
     /// Returns the name by which the server knows this flow.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.client.name().to_owned()
     }
 
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.client.is_connected()
     }
 
     /// Sends a request, and waits until it has an outcome.
-    pub fn ask(&mut self) -> Result<Outcome> {
+    pub(crate) fn ask(&mut self) -> Result<Outcome> {
         self.ask_within(DEADLINE)
     }
 
-    pub fn ask_within(&mut self, timeout: Duration) -> Result<Outcome> {
+    pub(crate) fn ask_within(&mut self, timeout: Duration) -> Result<Outcome> {
         self.ask_with(Persistence::UntilDropped, timeout)
     }
 
-    pub fn ask_with(&mut self, persistence: Persistence, timeout: Duration) -> Result<Outcome> {
+    pub(crate) fn ask_with(&mut self, persistence: Persistence, timeout: Duration) -> Result<Outcome> {
         let is_dropped = || -> Result<bool> {
             Ok(persistence == Persistence::UntilDropped && self.network.has_dropped(self.source_port)?)
         };
@@ -130,7 +130,7 @@ impl<'a> Flow<'a> {
     }
 
     /// Returns true if this line has arrived from the server.
-    pub fn has_received(&mut self, line: &str) -> Result<bool> {
+    pub(crate) fn has_received(&mut self, line: &str) -> Result<bool> {
         self.client.has_received(line)
     }
 }

@@ -11,15 +11,15 @@ use super::plan::{
 };
 
 /// How many flows the rate limit admits. It refills so slowly that the speed of the machine does not matter.
-pub const RATE_LIMIT_BURST: usize = 3;
-pub const MWAN3_TABLE: &str = "1";
+pub(crate) const RATE_LIMIT_BURST: usize = 3;
+pub(crate) const MWAN3_TABLE: &str = "1";
 const TUNNEL: &str = "\"arctic-tun*\"";
 const CONNECTED: [(Address, &str); 3] = [(PROVIDER, "wan"), (LAPTOP, "lan"), (GUEST, "guests")];
-pub const PORT: &str = "meta l4proto { tcp, udp } th dport";
+pub(crate) const PORT: &str = "meta l4proto { tcp, udp } th dport";
 const MASQUERADED_INTO_TUNNEL: &str = "oifname != { lo, lan, guests }";
-pub const ESTABLISHED: &str = "ct state established,related accept";
+pub(crate) const ESTABLISHED: &str = "ct state established,related accept";
 
-pub struct Configuration {
+pub(crate) struct Configuration {
     pub settings: Settings,
     /// Arguments of `ip` for the gateway's static and policy routes.
     pub routes: Vec<String>,
@@ -28,7 +28,7 @@ pub struct Configuration {
 }
 
 #[derive(Debug)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub transport: &'static str,
     pub bridges: bool,
     pub br_netfilter: bool,
@@ -58,13 +58,13 @@ pub struct Settings {
 
 impl Settings {
     /// Returns the network that the gateway routes through the tunnel.
-    pub fn routed(&self, family: Family) -> String {
+    pub(crate) fn routed(&self, family: Family) -> String {
         if self.routes_everything { family.select("0.0.0.0/0", "::/0").into() } else { SERVER.site(family) }
     }
 }
 
 impl Configuration {
-    pub fn generate(seed: u64) -> Configuration {
+    pub(crate) fn generate(seed: u64) -> Configuration {
         let dice = &mut Dice::new(seed, Purpose::Gateway);
         let mut settings = Settings {
             transport: dice.pick(&["tcp", "kcp", "auto"]),
@@ -237,7 +237,7 @@ fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     }
 }
 
-pub fn dnat(family: Family, from: u16, to: impl DualStack, port: u16) -> String {
+pub(crate) fn dnat(family: Family, from: u16, to: impl DualStack, port: u16) -> String {
     let to = std::net::SocketAddr::new(to.ip(family), port);
     format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
 }
@@ -260,7 +260,7 @@ fn nat(dice: &mut Dice, table: &mut Table) -> bool {
 
 /// Marks packets as software for several uplinks or for QoS does, which often ignores the bits of other programs.
 /// Returns whether the rules save the fwmark in the connection.
-pub fn marks(dice: &mut Dice, table: &mut Table) -> bool {
+pub(crate) fn marks(dice: &mut Dice, table: &mut Table) -> bool {
     let set = dice.pick(&["meta mark set", "meta mark set meta mark & 0xffff00ff |"]);
     let saves = dice.pick(&[None, None, Some("prerouting"), Some("postrouting")]);
     table.chain("marks", "filter hook prerouting priority mangle");
@@ -339,36 +339,36 @@ fn routes(dice: &mut Dice, settings: &Settings) -> Vec<String> {
     all
 }
 
-pub fn address(family: Family, field: &str, address: impl DualStack) -> String {
+pub(crate) fn address(family: Family, field: &str, address: impl DualStack) -> String {
     format!("{} {field} {}", family.select("ip", "ip6"), address.ip(family))
 }
 
 /// The nftables table `inet host`. A rule is appended to the chain that was begun last.
-pub struct Table(Vec<String>);
+pub(crate) struct Table(Vec<String>);
 
 impl Table {
-    pub fn new() -> Table {
+    pub(crate) fn new() -> Table {
         let mut table = Table(vec!["  chain refuse {".into()]);
         table.rule("meta l4proto tcp reject with tcp reset");
         table.rule("reject");
         table
     }
 
-    pub fn chain(&mut self, name: &str, kind: &str) {
+    pub(crate) fn chain(&mut self, name: &str, kind: &str) {
         self.0.push(format!("  }}\n  chain {name} {{ type {kind};"));
     }
 
-    pub fn rule(&mut self, rule: impl fmt::Display) {
+    pub(crate) fn rule(&mut self, rule: impl fmt::Display) {
         self.0.push(format!("    {rule}"));
     }
 
-    pub fn rule_if(&mut self, wanted: bool, rule: impl fmt::Display) {
+    pub(crate) fn rule_if(&mut self, wanted: bool, rule: impl fmt::Display) {
         if wanted {
             self.rule(rule);
         }
     }
 
-    pub fn rules(&mut self, rule: impl Fn(Family) -> String) {
+    pub(crate) fn rules(&mut self, rule: impl Fn(Family) -> String) {
         FAMILIES.into_iter().for_each(|family| self.rule(rule(family)));
     }
 }
@@ -381,10 +381,10 @@ impl fmt::Display for Table {
     }
 }
 
-pub struct Dice(Rng);
+pub(crate) struct Dice(Rng);
 
 /// Each purpose has its own sequence of numbers, so that a new choice for one changes nothing for the other.
-pub enum Purpose {
+pub(crate) enum Purpose {
     Gateway,
     Scenario,
     FarEnd,
@@ -396,22 +396,22 @@ pub enum Purpose {
 }
 
 impl Dice {
-    pub fn new(seed: u64, purpose: Purpose) -> Dice {
+    pub(crate) fn new(seed: u64, purpose: Purpose) -> Dice {
         let mut key = [0; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
         key[8] = purpose as u8;
         Dice(Rng::from_seed(key))
     }
 
-    pub fn one_in(&mut self, cases: u64) -> bool {
+    pub(crate) fn one_in(&mut self, cases: u64) -> bool {
         self.0.below(cases) == 0
     }
 
-    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.0.below(choices.len() as u64) as usize].clone()
     }
 
-    pub fn refusal(&mut self) -> &'static str {
+    pub(crate) fn refusal(&mut self) -> &'static str {
         self.pick(&[
             DROP,
             DROP,

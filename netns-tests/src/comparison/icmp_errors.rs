@@ -13,7 +13,7 @@ use super::probes::{LARGE_STREAM_BYTES, padded, probes};
 const NARROW_MTU: u16 = 1280;
 
 /// Narrows the path to the laptop while downloads are open, so that their servers get "fragmentation needed".
-pub fn run<'a>(pair: &mut Pair<'a>, mut flows: Vec<Twins<'a>>) -> Result<()> {
+pub(crate) fn run<'a>(pair: &mut Pair<'a>, mut flows: Vec<Twins<'a>>) -> Result<()> {
     pair.phase = "before an ICMP error".into();
     flows.extend(pair.flows(&padded(LARGE_STREAM_BYTES, probes(&[Tcp], &[LAPTOP], SERVER, port::OPEN)))?);
     pair.ask("an open connection", Ordinary, &mut flows)?;

@@ -14,7 +14,7 @@ use super::probes::{probes, wait_for_tunnel, wait_until_answered_by};
 use crate::deadline::DEADLINE;
 
 /// Ends with the deletion of the service.
-pub fn run(pair: &mut Pair) -> Result<()> {
+pub(crate) fn run(pair: &mut Pair) -> Result<()> {
     let [plain, arctic] = pair.networks;
     let settings = pair.settings;
     let route_via =

@@ -8,7 +8,7 @@ use super::plan::{DEAD_HOST, DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MI
 
 /// What has happened before a probe, as far as a known difference depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Situation {
+pub(crate) enum Situation {
     Ordinary,
     /// The running agent has not tried this destination yet.
     FirstAttempt,
@@ -16,7 +16,7 @@ pub enum Situation {
     ReplyBlocked,
 }
 
-pub struct Difference<'a> {
+pub(crate) struct Difference<'a> {
     pub settings: &'a Settings,
     pub situation: Situation,
     pub probe: Probe,

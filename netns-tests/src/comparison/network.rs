@@ -29,7 +29,7 @@ use crate::vendor::{Grant, Vendor};
 const TUNNEL: &str = "arctic-tun0";
 const TUNNEL_MTU: u16 = 1500;
 
-pub struct Network {
+pub(crate) struct Network {
     pub gateway: Host,
     pub far: Host,
     pub provider: Host,
@@ -50,7 +50,7 @@ pub struct Network {
 
 impl Network {
     /// Builds everything except the tunnel.
-    pub fn build(name: &str, configuration: &Configuration) -> Result<Network> {
+    pub(crate) fn build(name: &str, configuration: &Configuration) -> Result<Network> {
         let mut lab = Lab::new(name)?;
         let settings = &configuration.settings;
         let mut host = |name| new_host(&mut lab, name);
@@ -118,7 +118,7 @@ impl Network {
     }
 
     /// Connects the two sites with a veth pair that has the name and the MTU of Arctic's tunnel.
-    pub fn connect_plainly(&self, settings: &Settings) -> Result<()> {
+    pub(crate) fn connect_plainly(&self, settings: &Settings) -> Result<()> {
         let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
         // mwan3 copies this route too. Without it, a strict reverse-path filter drops the far end's ICMP errors.
         let connected = |f| format!("route add {} dev {TUNNEL} table {MWAN3_TABLE}", GATEWAY_TUNNEL.subnet(f));
@@ -131,7 +131,7 @@ impl Network {
     }
 
     /// Connects the two sites with Arctic, and returns the agents of the gateway and of the far end.
-    pub fn connect_with_arctic(&self, settings: &Settings) -> Result<[Agent; 2]> {
+    pub(crate) fn connect_with_arctic(&self, settings: &Settings) -> Result<[Agent; 2]> {
         let (agents, operator) = self.form_cluster(&Grant::default())?;
         let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
         let fail_closed = format!("--fail-closed={}", settings.fails_closed);
@@ -145,7 +145,7 @@ impl Network {
     }
 
     /// Runs a command of the gateway's operator, with the id of the only service as its last argument.
-    pub fn change_service(&self, arguments: &[&str]) -> Result<()> {
+    pub(crate) fn change_service(&self, arguments: &[&str]) -> Result<()> {
         let operator = self.operator(&self.gateway)?;
         let services: serde_json::Value = operator.json(&["services", "list"])?;
         let id = services[0]["id"].as_str().context("the gateway has no service")?;
@@ -153,13 +153,13 @@ impl Network {
     }
 
     /// Runs `ip route` on the gateway for both families, in the main table and in mwan3's copy of it.
-    pub fn change_routes(&self, arguments: impl Fn(Family) -> String) -> Result<()> {
+    pub(crate) fn change_routes(&self, arguments: impl Fn(Family) -> String) -> Result<()> {
         let in_table = |script: Script, table| script.both(|f| format!("route {} table {table}", arguments(f)));
         ["main", MWAN3_TABLE].into_iter().fold(Script::default(), in_table).run(&self.gateway)
     }
 
     /// Makes the gateway and the far end the peers london and tokyo. Returns their agents and the gateway's operator.
-    pub fn form_cluster(&self, grant: &Grant) -> Result<([Agent; 2], Cli)> {
+    pub(crate) fn form_cluster(&self, grant: &Grant) -> Result<([Agent; 2], Cli)> {
         let license = self.scratch().join("license.json");
         Vendor::find()?.issue(grant, &license)?;
         let (gateway, operator) = self.start_agent(&self.gateway, GATEWAY_WAN)?;
@@ -168,35 +168,35 @@ impl Network {
         Ok(([gateway, far], operator))
     }
 
-    pub fn start_agent(&self, host: &Host, address: Address) -> Result<(Agent, Cli)> {
+    pub(crate) fn start_agent(&self, host: &Host, address: Address) -> Result<(Agent, Cli)> {
         let mut settings = AgentSettings::new(self.scratch(), host.name());
         settings.program = self.program.clone();
         settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint(address));
         Ok((Agent::start(host, settings)?, self.operator(host)?))
     }
 
-    pub fn operator(&self, host: &Host) -> Result<Cli> {
+    pub(crate) fn operator(&self, host: &Host) -> Result<Cli> {
         Ok(Cli::new(host, &self.scratch().join(format!("{host}-home")))?.with_program(self.program.clone()))
     }
 
     /// Turns the stranger into a second site that has the servers' addresses, and returns its server.
-    pub fn copy_servers_to_stranger(&self) -> Result<Server> {
+    pub(crate) fn copy_servers_to_stranger(&self) -> Result<Server> {
         Script::default().loopback(&[SERVER, PRINTER]).run(&self.stranger)?;
         Server::start(&self.stranger, &[SERVER, PRINTER])
     }
 
-    pub fn scratch(&self) -> &Path {
+    pub(crate) fn scratch(&self) -> &Path {
         self.lab.scratch()
     }
 
-    pub fn set_rp_filter(&self, mode: u8) -> Result<()> {
+    pub(crate) fn set_rp_filter(&self, mode: u8) -> Result<()> {
         for router in [&self.gateway, &self.far] {
             router.sh(&format!("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo {mode} >$file; done"))?;
         }
         Ok(())
     }
 
-    pub fn host_of(&self, address: Address) -> &Host {
+    pub(crate) fn host_of(&self, address: Address) -> &Host {
         match address {
             GATEWAY_WAN => &self.gateway,
             STRANGER => &self.stranger,
@@ -206,20 +206,20 @@ impl Network {
         }
     }
 
-    pub fn unused_port(&self) -> Result<u16> {
+    pub(crate) fn unused_port(&self) -> Result<u16> {
         let port = self.next_port.fetch_add(1, Ordering::Relaxed);
         ensure!(port::SOURCES.contains(&port), "the probes have used all their source ports");
         Ok(port)
     }
 
     /// Returns true if any firewall has dropped a packet from or to this port.
-    pub fn has_dropped(&self, port: u16) -> Result<bool> {
+    pub(crate) fn has_dropped(&self, port: u16) -> Result<bool> {
         Ok(self.drops[0].contains(port)? || self.drops[1].contains(port)? || self.drops[2].contains(port)?)
     }
 }
 
 /// Returns the endpoint of the agent that has this address on its uplink.
-pub fn endpoint(address: Address) -> String {
+pub(crate) fn endpoint(address: Address) -> String {
     format!("{}:{API_PORT}", address.ip(Family::V4))
 }
 

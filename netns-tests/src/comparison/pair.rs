@@ -16,7 +16,7 @@ use super::survival::Trouble;
 use crate::deadline::SetOnDrop;
 
 /// How a report names the networks of a pair.
-pub const NETWORK_NAMES: [&str; 2] = ["by plain routing", "with Arctic"];
+pub(crate) const NETWORK_NAMES: [&str; 2] = ["by plain routing", "with Arctic"];
 
 #[derive(Default)]
 pub struct Findings {
@@ -29,9 +29,9 @@ pub struct Findings {
 }
 
 /// The flows of one probe: first by plain routing, then through Arctic.
-pub type Twins<'a> = [Flow<'a>; 2];
+pub(crate) type Twins<'a> = [Flow<'a>; 2];
 
-pub struct Pair<'a> {
+pub(crate) struct Pair<'a> {
     /// First the network with plain routing, then the one with Arctic.
     pub networks: [&'a Network; 2],
     pub settings: &'a Settings,
@@ -45,13 +45,13 @@ pub struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    pub fn flows(&self, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
+    pub(crate) fn flows(&self, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
         let [plain, arctic] = self.networks;
         probes.iter().map(|&probe| Ok([Flow::new(plain, probe)?, Flow::new(arctic, probe)?])).collect()
     }
 
     /// Runs all probes at once, each as a new flow.
-    pub fn compare(&mut self, what: &str, probes: &[Probe]) -> Result<()> {
+    pub(crate) fn compare(&mut self, what: &str, probes: &[Probe]) -> Result<()> {
         let mut flows = self.flows(probes)?;
         let outcomes = self.ask(what, Situation::Ordinary, &mut flows)?;
         for (twins, outcomes) in flows.into_iter().zip(outcomes) {
@@ -64,7 +64,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Sends a request on all flows at once, and compares the outcomes.
-    pub fn ask(&mut self, what: &str, situation: Situation, flows: &mut [Twins]) -> Result<Vec<[Outcome; 2]>> {
+    pub(crate) fn ask(&mut self, what: &str, situation: Situation, flows: &mut [Twins]) -> Result<Vec<[Outcome; 2]>> {
         let outcomes = in_parallel(flows.iter_mut(), |[plain, arctic]| Ok([plain.ask()?, arctic.ask()?]))?;
         for (twins, outcomes) in flows.iter().zip(&outcomes) {
             self.record(what, situation, twins[0].probe, outcomes);
@@ -74,7 +74,7 @@ impl<'a> Pair<'a> {
         Ok(outcomes)
     }
 
-    pub fn record(&mut self, what: &str, situation: Situation, probe: Probe, [plain, arctic]: &[Outcome; 2]) {
+    pub(crate) fn record(&mut self, what: &str, situation: Situation, probe: Probe, [plain, arctic]: &[Outcome; 2]) {
         self.findings.probes += 1;
         if plain == arctic && *plain != Outcome::Lost {
             return;
@@ -95,7 +95,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-pub fn in_parallel<T: Send, R: Send>(
+pub(crate) fn in_parallel<T: Send, R: Send>(
     items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
 ) -> Result<Vec<R>> {
@@ -106,7 +106,7 @@ pub fn in_parallel<T: Send, R: Send>(
 }
 
 /// Runs `background` on another thread, and sets its flag once `work` has ended. Returns the results of both.
-pub fn alongside<B: Send, W>(
+pub(crate) fn alongside<B: Send, W>(
     background: impl FnOnce(&AtomicBool) -> Result<B> + Send,
     work: impl FnOnce() -> Result<W>,
 ) -> Result<(B, W)> {

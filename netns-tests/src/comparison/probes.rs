@@ -26,15 +26,15 @@ const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_s
 const ONCE: &[Step] = &[diagnosis, burst, limits, misplaced_source, later_block_rules, later_rule_at_far_end];
 
 const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
-pub const LARGE_STREAM_BYTES: usize = 100_000;
+pub(crate) const LARGE_STREAM_BYTES: usize = 100_000;
 /// This exceeds every MTU, so the client fragments it whether or not it has learned the path's MTU.
 const LARGE_DATAGRAM_BYTES: usize = 10_000;
 /// So many requests take a connection past its first segments, which the forward chains always see.
 const REQUESTS_BEFORE_BLOCK: usize = 12;
 /// The pause between the probes of one client during a reload.
-pub const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
+pub(crate) fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
     wait_for_tunnel(pair)?;
     let mut phones = phones(pair)?;
     let mut open = pair.flows(&probes(&[Tcp, Udp], &[LAPTOP, GATEWAY_WAN], SERVER, port::OPEN))?;
@@ -73,7 +73,7 @@ pub fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
 }
 
 /// Returns a probe of each kind from each client, for both address families.
-pub fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Vec<Probe> {
+pub(crate) fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Vec<Probe> {
     let mut all = vec![];
     for &kind in kinds {
         for &from in clients {
@@ -83,16 +83,16 @@ pub fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Ve
     all
 }
 
-pub fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
+pub(crate) fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
     probes.into_iter().map(|probe| Probe { padding_bytes, ..probe }).collect()
 }
 
-pub fn wait_for_tunnel(pair: &Pair) -> Result<()> {
+pub(crate) fn wait_for_tunnel(pair: &Pair) -> Result<()> {
     wait_until_answered_by(pair, "servers")
 }
 
 /// Waits until the laptop reaches this host at the server's address.
-pub fn wait_until_answered_by(pair: &Pair, host: &str) -> Result<()> {
+pub(crate) fn wait_until_answered_by(pair: &Pair, host: &str) -> Result<()> {
     for (network, name) in pair.networks.into_iter().zip(NETWORK_NAMES) {
         for probe in probes(&[Udp], &[LAPTOP], SERVER, port::OPEN) {
             poll(DEADLINE, || match Flow::new(network, probe)?.ask_within(SHORT)? {
@@ -108,7 +108,7 @@ fn access(pair: &mut Pair) -> Result<()> {
     pair.compare("access", &access_probes())
 }
 
-pub fn access_probes() -> Vec<Probe> {
+pub(crate) fn access_probes() -> Vec<Probe> {
     let all = [
         probes(&[Tcp, Udp, Ping], &CLIENTS, SERVER, port::FILTERED[0]),
         probes(&[Tcp, Udp, Ping], &CLIENTS, PRINTER, port::FILTERED[1]),
@@ -146,7 +146,7 @@ fn large_payloads(pair: &mut Pair) -> Result<()> {
     pair.compare("a large payload", &large_probes())
 }
 
-pub fn large_probes() -> Vec<Probe> {
+pub(crate) fn large_probes() -> Vec<Probe> {
     let of = |kind, bytes| padded(bytes, probes(&[kind], &[LAPTOP, CAMERA, GATEWAY_WAN], SERVER, port::OPEN));
     // The first unfragmented datagram fits every link, and the second needs two of the tunnel's datagrams.
     let all = [

@@ -10,19 +10,19 @@ use serde_json::Value;
 use crate::deadline::{DEADLINE, poll};
 use crate::lab::Host;
 
-pub struct SavedRuleset {
+pub(crate) struct SavedRuleset {
     host: Host,
     text: String,
 }
 
 impl SavedRuleset {
-    pub fn save(host: &Host) -> Result<SavedRuleset> {
+    pub(crate) fn save(host: &Host) -> Result<SavedRuleset> {
         Ok(SavedRuleset { host: host.clone(), text: host.sh("nft list ruleset")? })
     }
 
     /// Stops and starts the firewall as Debian's nftables.service does. The agent restores its tables in between, so the
     /// file must load on top of them. Returns once the agent has replaced the stale ones.
-    pub fn restart_firewall(&self, scratch: &Path) -> Result<()> {
+    pub(crate) fn restart_firewall(&self, scratch: &Path) -> Result<()> {
         let host = &self.host;
         let file = scratch.join(format!("{host}-nftables.conf"));
         fs::write(&file, &self.text)?;

@@ -5,7 +5,7 @@ use anyhow::Result;
 use super::plan::{Address, DualStack, Family};
 use crate::lab::{Host, Lab};
 
-pub fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
+pub(crate) fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
     let host = lab.host(name)?;
     for (key, value) in [
         ("ipv6/conf/default/accept_dad", "0"),
@@ -23,23 +23,23 @@ pub fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
 
 /// Commands for one run of `ip -batch`, which costs much less than a process for each.
 #[derive(Default)]
-pub struct Script(Vec<String>);
+pub(crate) struct Script(Vec<String>);
 
 impl Script {
-    pub fn line(mut self, line: String) -> Script {
+    pub(crate) fn line(mut self, line: String) -> Script {
         self.0.push(line);
         self
     }
 
-    pub fn both(self, line: impl Fn(Family) -> String) -> Script {
+    pub(crate) fn both(self, line: impl Fn(Family) -> String) -> Script {
         self.line(line(Family::V4)).line(line(Family::V6))
     }
 
-    pub fn bridge(self, name: &str) -> Script {
+    pub(crate) fn bridge(self, name: &str) -> Script {
         self.line(format!("link add {name} type bridge mcast_snooping 0"))
     }
 
-    pub fn veth(self, name: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
+    pub(crate) fn veth(self, name: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
         let path = peer.namespace().path();
         self.line(format!(
             "link add {name} mtu {mtu} type veth peer name {peer_name} mtu {mtu} netns {}",
@@ -47,36 +47,36 @@ impl Script {
         ))
     }
 
-    pub fn port(self, bridge: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
+    pub(crate) fn port(self, bridge: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
         self.veth(&format!("to-{peer}"), peer, peer_name, mtu).line(format!("link set to-{peer} master {bridge} up"))
     }
 
-    pub fn enable(self, device: &str) -> Script {
+    pub(crate) fn enable(self, device: &str) -> Script {
         self.line(format!("link set {device} up"))
     }
 
-    pub fn up(self, device: &str, addresses: &[impl DualStack]) -> Script {
+    pub(crate) fn up(self, device: &str, addresses: &[impl DualStack]) -> Script {
         addresses.iter().fold(self.enable(device), |script, address| {
             script.both(|f| format!("address add {} dev {device}{}", address.cidr(f), f.select("", " nodad")))
         })
     }
 
-    pub fn loopback(self, addresses: &[impl DualStack]) -> Script {
+    pub(crate) fn loopback(self, addresses: &[impl DualStack]) -> Script {
         addresses.iter().fold(self, |script, address| {
             script.both(|f| format!("address add {} dev lo{}", address.ip(f), f.select("", " nodad")))
         })
     }
 
     /// Adds a route for the whole site that has the address `to`.
-    pub fn route(self, to: Address, via: impl DualStack) -> Script {
+    pub(crate) fn route(self, to: Address, via: impl DualStack) -> Script {
         self.both(|family| format!("route add {} via {}", to.site(family), via.ip(family)))
     }
 
-    pub fn default_route(self, via: impl DualStack) -> Script {
+    pub(crate) fn default_route(self, via: impl DualStack) -> Script {
         self.both(|family| format!("route add {} via {}", family.select("0.0.0.0/0", "::/0"), via.ip(family)))
     }
 
-    pub fn run(self, host: &Host) -> Result<()> {
+    pub(crate) fn run(self, host: &Host) -> Result<()> {
         host.sh(&format!("ip -batch - <<END\n{}\nEND", self.0.join("\n"))).map(drop)
     }
 }

@@ -16,7 +16,7 @@ use super::sockets::allow_fragments;
 use crate::lab::Host;
 use crate::service::TcpService;
 
-pub struct Server {
+pub(crate) struct Server {
     state: Arc<State>,
     stop: UnixStream,
     udp: Option<JoinHandle<io::Result<()>>>,
@@ -35,7 +35,7 @@ enum Client {
 }
 
 impl Server {
-    pub fn start(host: &Host, addresses: &[Address]) -> Result<Server> {
+    pub(crate) fn start(host: &Host, addresses: &[Address]) -> Result<Server> {
         let state = Arc::new(State { name: host.name().to_owned(), clients: Mutex::default() });
         let (mut tcp, mut sockets) = (vec![], vec![]);
         for port in port::SERVED {
@@ -55,7 +55,7 @@ impl Server {
     }
 
     /// Returns the source of a UDP flow, if one of its datagrams has arrived.
-    pub fn source_of(&self, flow: &str) -> Option<SocketAddr> {
+    pub(crate) fn source_of(&self, flow: &str) -> Option<SocketAddr> {
         match self.state.clients().get(flow)? {
             Client::Udp(_, source) => Some(*source),
             Client::Tcp(_) => None,
@@ -63,7 +63,7 @@ impl Server {
     }
 
     /// Sends a line to where the first request of a flow came from.
-    pub fn push(&self, flow: &str, line: &str) -> Result<()> {
+    pub(crate) fn push(&self, flow: &str, line: &str) -> Result<()> {
         match self.state.clients().get(flow).with_context(|| format!("{flow} has not reached the server"))? {
             Client::Tcp(stream) => {
                 (&*stream.upgrade().context("the connection has ended")?).write_all(line.as_bytes())?

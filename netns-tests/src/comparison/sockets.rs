@@ -8,7 +8,7 @@ use libc::{IPPROTO_IP, IPPROTO_IPV6, c_int};
 use super::plan::Family;
 
 /// Makes large datagrams fit every path, whatever the host has learned about its MTU.
-pub fn allow_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
+pub(crate) fn allow_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
     match family {
         Family::V4 => set(socket, IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT),
         Family::V6 => set(socket, IPPROTO_IPV6, libc::IPV6_MTU, 1280),
@@ -16,7 +16,7 @@ pub fn allow_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()> 
 }
 
 /// Sends datagrams whole, whatever the host has learned about the path's MTU.
-pub fn forbid_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
+pub(crate) fn forbid_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
     match family {
         Family::V4 => set(socket, IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
         Family::V6 => {
@@ -27,7 +27,7 @@ pub fn forbid_fragments(socket: &impl AsRawFd, family: Family) -> io::Result<()>
 }
 
 /// Reports also the ICMP errors that the kernel considers temporary, such as "host unreachable".
-pub fn report_all_errors(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
+pub(crate) fn report_all_errors(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
     match family {
         Family::V4 => set(socket, IPPROTO_IP, libc::IP_RECVERR, 1),
         Family::V6 => set(socket, IPPROTO_IPV6, libc::IPV6_RECVERR, 1),
@@ -35,12 +35,12 @@ pub fn report_all_errors(socket: &impl AsRawFd, family: Family) -> io::Result<()
 }
 
 /// Makes a packet socket receive only what arrives at its device.
-pub fn ignore_outgoing(socket: &impl AsRawFd) -> io::Result<()> {
+pub(crate) fn ignore_outgoing(socket: &impl AsRawFd) -> io::Result<()> {
     set(socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)
 }
 
 /// Makes a TCP socket sign its segments, and accept only signed ones, as BGP does (RFC 2385).
-pub fn require_md5(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
+pub(crate) fn require_md5(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
     const KEY: &[u8] = b"comparison";
     const FLAG_PREFIX: u8 = 1;
 

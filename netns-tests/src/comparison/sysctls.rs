@@ -17,7 +17,7 @@ const RESET: &str = "netfilter/nf_conntrack_acct ipv4/conf/*/accept_local";
 const FILTERED_BYTES: usize = 1000;
 
 /// The agents must repair the settings, so that traffic is carried and a filter on the first request works again.
-pub fn run(pair: &mut Pair) -> Result<()> {
+pub(crate) fn run(pair: &mut Pair) -> Result<()> {
     pair.phase = "before a reset of sysctls".into();
     for network in pair.networks {
         for family in FAMILIES {

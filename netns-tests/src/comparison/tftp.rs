@@ -13,7 +13,7 @@ const READ_REQUEST: &[u8] = b"\0\x01file\0octet\0";
 const DATA: &[u8] = b"\0\x03\0\x01content";
 const ACKNOWLEDGEMENT: &[u8] = b"\0\x04\0\x01";
 
-pub fn transfer(network: &Network, probe: Probe) -> Result<Outcome> {
+pub(crate) fn transfer(network: &Network, probe: Probe) -> Result<Outcome> {
     let bind =
         |address: Address, port| network.host_of(address).run(|| UdpSocket::bind((address.ip(probe.family), port)));
     let client = bind(probe.from, network.unused_port()?)?;

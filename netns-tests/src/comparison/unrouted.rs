@@ -9,7 +9,7 @@ use super::plan::*;
 use super::probes::{LARGE_STREAM_BYTES, padded, probes};
 
 /// Returns open connections that a direct route exempts, and others that are older than their route.
-pub fn open<'a>(pair: &mut Pair<'a>) -> Result<Vec<Twins<'a>>> {
+pub(crate) fn open<'a>(pair: &mut Pair<'a>) -> Result<Vec<Twins<'a>>> {
     // A route that fails closed makes neither exception.
     if pair.settings.fails_closed {
         return Ok(vec![]);

@@ -77,7 +77,7 @@ enum OpenFlows {
 
 /// Upgrades the cluster, takes it back to the earlier release, and upgrades it again. The same gateway goes first each time,
 /// so each of the two runs the new program beside the other's earlier one.
-pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
+pub(crate) fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
     let [plain, arctic] = pair.networks;
     let earlier = arctic.program.as_deref().context("the network has no earlier program")?;
     pair.phase = "before the upgrade".into();

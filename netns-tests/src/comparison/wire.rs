@@ -20,12 +20,12 @@ const ICMP: u8 = libc::IPPROTO_ICMP as u8;
 const ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
 
 /// The kernel queues the packets until they are taken, so a packet belongs to the time before the next call of `take`.
-pub struct Tap {
+pub(crate) struct Tap {
     socket: Socket,
     sender: String,
 }
 
-pub struct Packet {
+pub(crate) struct Packet {
     sender: String,
     pub protocol: Protocol,
     /// The ports are zero unless the protocol is TCP or UDP.
@@ -35,7 +35,7 @@ pub struct Packet {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     Tcp { flags: u8 },
     Udp,
     Other(u8),
@@ -43,7 +43,7 @@ pub enum Protocol {
 
 impl Tap {
     /// Reads the device `to-<sender>` of the provider.
-    pub fn open(provider: &Host, sender: &Host) -> Result<Tap> {
+    pub(crate) fn open(provider: &Host, sender: &Host) -> Result<Tap> {
         let socket = provider.run(|| listen(&format!("to-{sender}")))?;
         ignore_outgoing(&socket)?;
         socket.set_nonblocking(true)?;
@@ -51,7 +51,7 @@ impl Tap {
     }
 
     /// Returns the IP packets since the last call. Fails if one is missing, because the rest then prove nothing.
-    pub fn take(&self) -> Result<Vec<Packet>> {
+    pub(crate) fn take(&self) -> Result<Vec<Packet>> {
         let (mut packets, mut frame) = (vec![], [0; SNAPSHOT_BYTES]);
         loop {
             match (&self.socket).read(&mut frame) {
@@ -97,12 +97,12 @@ impl Packet {
         })
     }
 
-    pub fn is_neighbour_discovery(&self) -> bool {
+    pub(crate) fn is_neighbour_discovery(&self) -> bool {
         self.protocol == Protocol::Other(ICMPV6) && matches!(self.payload.first(), Some(133..=137))
     }
 
     /// Returns the packet that an ICMP error is about.
-    pub fn quoted(&self) -> Option<Packet> {
+    pub(crate) fn quoted(&self) -> Option<Packet> {
         let is_error = match (self.protocol, self.payload.first()?) {
             (Protocol::Other(ICMP), kind) => [3, 11, 12].contains(kind),
             (Protocol::Other(ICMPV6), kind) => *kind < 128,
@@ -112,15 +112,15 @@ impl Packet {
     }
 
     /// Returns the IP packet inside a datagram of VXLAN.
-    pub fn inside_vxlan(&self) -> Option<Packet> {
+    pub(crate) fn inside_vxlan(&self) -> Option<Packet> {
         Packet::parse(&self.sender, self.payload.get(VXLAN_HEADER_BYTES..)?)
     }
 
-    pub fn is_tcp(&self) -> bool {
+    pub(crate) fn is_tcp(&self) -> bool {
         matches!(self.protocol, Protocol::Tcp { .. })
     }
 
-    pub fn is_syn(&self) -> bool {
+    pub(crate) fn is_syn(&self) -> bool {
         matches!(self.protocol, Protocol::Tcp { flags } if flags & SYN != 0)
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Returns when the connection finished, or `None` if it was still running at the end.
-    pub fn run(self, server: SocketAddr, kind: Kind, meter: &Meter) -> Result<Option<Instant>> {
+    pub(crate) fn run(self, server: SocketAddr, kind: Kind, meter: &Meter) -> Result<Option<Instant>> {
         match self.exchange(server, kind, meter) {
             Ok(()) => Ok(Some(Instant::now())),
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => Ok(None),

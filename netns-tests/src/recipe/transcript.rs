@@ -36,7 +36,7 @@ struct Step {
 }
 
 /// Runs the commands in the sections of a page whose headings are chosen, and checks their output.
-pub fn follow(way: &mut Way, page: &str, is_chosen: impl Fn(&str) -> bool) -> Result<()> {
+pub(crate) fn follow(way: &mut Way, page: &str, is_chosen: impl Fn(&str) -> bool) -> Result<()> {
     let path = repository().join("docs/guide").join(page);
     let is_update = std::env::var_os("UPDATE_GUIDE").is_some() && way.is_first_attempt();
     for index in 0.. {

@@ -49,7 +49,7 @@ pub(super) struct Pump {
 }
 
 impl Pump {
-    pub fn new(
+    pub(crate) fn new(
         devices: [File; 2],
         has_offloads: bool,
         seed: u64,
@@ -63,7 +63,7 @@ impl Pump {
     }
 
     /// Moves packets between the WAN emulator's two TUN devices until the `Wan` handle is dropped.
-    pub fn run(mut self) -> io::Result<()> {
+    pub(crate) fn run(mut self) -> io::Result<()> {
         loop {
             let readable = self.sleep()?;
             let now_ns = self.now_ns();

@@ -63,7 +63,7 @@ pub(crate) struct Bbr {
 
 impl Bbr {
     /// Starts a flow whose handshake took `rtt`, and whose acknowledgements take `return_delay`.
-    pub fn new(now: u64, rtt: Duration, return_delay: Duration, seed: u64) -> Bbr {
+    pub(crate) fn new(now: u64, rtt: Duration, return_delay: Duration, seed: u64) -> Bbr {
         Bbr {
             state: State::Startup { full_bw: 0.0, flat_rounds: 0 },
             return_ns: return_delay.as_nanos() as u64,
@@ -81,12 +81,12 @@ impl Bbr {
         }
     }
 
-    pub fn delivered_bytes(&self) -> u64 {
+    pub(crate) fn delivered_bytes(&self) -> u64 {
         self.delivered.packets * PACKET_BYTES as u64
     }
 
     /// Handles the acknowledgements that are due, sends what may leave, and returns when to run again.
-    pub fn run(&mut self, now: u64, path: &mut Path) -> u64 {
+    pub(crate) fn run(&mut self, now: u64, path: &mut Path) -> u64 {
         while let Some(entry) = self.arriving.first_entry().filter(|entry| entry.key().0 <= now) {
             let packet = entry.remove();
             self.on_ack(now, &packet);
@@ -103,7 +103,7 @@ impl Bbr {
         if self.has_room() { next_ack.min(self.next_send) } else { next_ack }
     }
 
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         let is_probing = matches!(self.state, State::ProbeRtt { .. });
         (self.in_flight as f64) < if is_probing { MIN_WINDOW } else { self.window }
     }
@@ -113,7 +113,7 @@ impl Bbr {
     }
 
     /// Returns the time between the next two packets.
-    pub fn pacing_gap(&mut self) -> u64 {
+    pub(crate) fn pacing_gap(&mut self) -> u64 {
         let gain = match self.state {
             State::Startup { .. } => STARTUP_GAIN,
             State::Drain => 1.0 / STARTUP_GAIN,
@@ -124,12 +124,12 @@ impl Bbr {
         1 + ((0.91 + 0.2 * self.random.fraction()) / (gain * self.bw())) as u64
     }
 
-    pub fn on_sent(&mut self, now: u64) -> Packet {
+    pub(crate) fn on_sent(&mut self, now: u64) -> Packet {
         self.in_flight += 1;
         Packet { sent_at: now, before: self.delivered, lost_before: 0 }
     }
 
-    pub fn on_lost(&mut self) {
+    pub(crate) fn on_lost(&mut self) {
         self.in_flight -= 1;
         self.window = (self.window - 1.0).max(MIN_WINDOW);
     }
@@ -142,7 +142,7 @@ impl Bbr {
         self.arriving.insert((at_ns + self.return_ns, now), Packet { lost_before, ..packet });
     }
 
-    pub fn on_ack(&mut self, now: u64, &Packet { sent_at, before, lost_before }: &Packet) {
+    pub(crate) fn on_ack(&mut self, now: u64, &Packet { sent_at, before, lost_before }: &Packet) {
         self.in_flight -= 1 + lost_before;
         self.delivered = Delivered { packets: self.delivered.packets + 1, sent_at, acked_at: now };
         let starts_round = before.packets >= self.round_from && !matches!(self.state, State::ProbeRtt { .. });

@@ -31,7 +31,7 @@ pub(crate) struct Cubic {
 }
 
 impl Cubic {
-    pub fn new(rtt: Duration) -> Cubic {
+    pub(crate) fn new(rtt: Duration) -> Cubic {
         Cubic {
             rtt_ns: rtt.as_nanos() as u64,
             window: 10.0,
@@ -47,7 +47,7 @@ impl Cubic {
     }
 
     /// Handles the acknowledgements that are due, fills the window, and returns when to run again.
-    pub fn run(&mut self, now: u64, path: &mut Path) -> u64 {
+    pub(crate) fn run(&mut self, now: u64, path: &mut Path) -> u64 {
         while let Some(entry) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
                 (sent_at, true) => self.on_ack(now, sent_at),
@@ -66,24 +66,24 @@ impl Cubic {
         self.in_flight.first_key_value().map_or(u64::MAX, |((at, _), _)| *at)
     }
 
-    pub fn is_in_slow_start(&self) -> bool {
+    pub(crate) fn is_in_slow_start(&self) -> bool {
         self.reduced_at.is_none()
     }
 
     /// Returns whether a packet was sent before the last reduction of the window.
-    pub fn is_recovering(&self, sent_at: u64) -> bool {
+    pub(crate) fn is_recovering(&self, sent_at: u64) -> bool {
         self.reduced_at.is_some_and(|reduced_at| sent_at <= reduced_at)
     }
 
     /// Ends slow start without a loss, so that the window goes on growing from its present size.
-    pub fn leave_slow_start(&mut self, now: u64) {
+    pub(crate) fn leave_slow_start(&mut self, now: u64) {
         if self.is_in_slow_start() {
             (self.window_max, self.reno_window, self.reduced_at) = (self.window, self.window, Some(now));
             self.plateau_after = 0.0;
         }
     }
 
-    pub fn on_ack(&mut self, now: u64, sent_at: u64) {
+    pub(crate) fn on_ack(&mut self, now: u64, sent_at: u64) {
         self.delivered_bytes += PACKET_BYTES as u64;
         let Some(reduced_at) = self.reduced_at else { return self.window += 1.0 };
         let since = (now - reduced_at + now - sent_at) as f64 / 1e9;
@@ -92,7 +92,7 @@ impl Cubic {
         self.window += (cubic.max(self.reno_window) - self.window).clamp(0.0, self.window / 2.0) / self.window;
     }
 
-    pub fn on_loss(&mut self, now: u64, sent_at: u64) {
+    pub(crate) fn on_loss(&mut self, now: u64, sent_at: u64) {
         if self.reduced_at.is_none_or(|reduced_at| sent_at > reduced_at) {
             self.window_max = self.window;
             self.plateau_after = (self.window_max * (1.0 - BETA) / C).cbrt();

@@ -35,7 +35,7 @@ pub(crate) struct Neighbour {
 }
 
 impl Neighbour {
-    pub fn new(now: u64, line: usize, is_inbound: bool, rtt: Duration, bytes: u64) -> Self {
+    pub(crate) fn new(now: u64, line: usize, is_inbound: bool, rtt: Duration, bytes: u64) -> Self {
         Self {
             line,
             is_inbound,
@@ -55,7 +55,7 @@ impl Neighbour {
     }
 
     /// Handles what is due, fills the window, and returns when to run again.
-    pub fn run(&mut self, now: u64, line: &mut Line) -> u64 {
+    pub(crate) fn run(&mut self, now: u64, line: &mut Line) -> u64 {
         if now < self.sends_from {
             return self.sends_from;
         }

@@ -47,7 +47,7 @@ fn queue_bytes(rate_bps: u64) -> u64 {
 type Flow = [SocketAddr; 2];
 
 /// What the provider has seen of one flow.
-pub struct Seen {
+pub(crate) struct Seen {
     pub first_ns: u64,
     pub last_ns: u64,
     pub bytes: u64,
@@ -55,7 +55,7 @@ pub struct Seen {
 }
 
 /// One direction of a provider's network.
-pub struct Provider {
+pub(crate) struct Provider {
     rule: FlowRule,
     seed: u64,
     /// The poor link's number, which is known once a flow has taken it, and its queue.
@@ -66,17 +66,17 @@ pub struct Provider {
 }
 
 impl Provider {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { rule: FlowRule::Alike, seed, poor: None, flows: BTreeMap::new(), admits_new_flows: true }
     }
 
     /// Changes the rule. The flows keep their age.
-    pub fn set_rule(&mut self, rule: FlowRule) {
+    pub(crate) fn set_rule(&mut self, rule: FlowRule) {
         (self.rule, self.poor) = (rule, None);
     }
 
     /// Returns how long the provider delays a packet, or `None` if it drops it.
-    pub fn cross(&mut self, now_ns: u64, flow: Flow, bytes: usize) -> Option<Duration> {
+    pub(crate) fn cross(&mut self, now_ns: u64, flow: Flow, bytes: usize) -> Option<Duration> {
         if !self.admits_new_flows && !self.flows.contains_key(&flow) {
             return None;
         }

@@ -74,7 +74,7 @@ pub(super) struct Licenses {
 }
 
 impl Licenses {
-    pub fn of(cluster: &Cluster, seed: u64) -> Self {
+    pub(crate) fn of(cluster: &Cluster, seed: u64) -> Self {
         let renewed = cluster.license(1, 60);
         let mut changed = renewed.clone();
         changed["max_nodes"] = json!(61 + seed % 100);
@@ -97,7 +97,7 @@ impl Licenses {
 }
 
 impl Workload {
-    pub async fn run_an_errand(&mut self) {
+    pub(crate) async fn run_an_errand(&mut self) {
         let Some((host, errand)) = self.memory.borrow_mut().errands.pop_front() else { return };
         let has_effect = match &errand {
             Errand::Lock { ttl_s } => {

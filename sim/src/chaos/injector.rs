@@ -59,7 +59,7 @@ struct Active {
 }
 
 impl FaultInjector {
-    pub fn new(
+    pub(crate) fn new(
         cluster: &Cluster,
         faults: &[Planned],
         memory: Rc<RefCell<Memory>>,
@@ -82,7 +82,7 @@ impl FaultInjector {
     }
 
     /// Starts and ends the faults that are due. Call it before each step of the simulation.
-    pub fn step(&mut self, cluster: &mut Cluster) {
+    pub(crate) fn step(&mut self, cluster: &mut Cluster) {
         let now = cluster.elapsed();
         self.now = now;
         while let Some(planned) = self.waiting.pop_if(|p| self.begun + p.at <= now) {
@@ -101,7 +101,7 @@ impl FaultInjector {
     }
 
     /// Ends all faults, and returns how often each kind of fault had an effect.
-    pub fn stop_faults(mut self, cluster: &mut Cluster) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn stop_faults(mut self, cluster: &mut Cluster) -> BTreeMap<&'static str, u64> {
         for fault in std::mem::take(&mut self.active) {
             self.end(cluster, fault);
         }

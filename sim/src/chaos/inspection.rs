@@ -65,7 +65,7 @@ impl Seen {
 impl Inspection {
     /// Polls the hosts until all invariants hold, and returns how long that took. The error lists the invariants that
     /// are still violated after `CONVERGENCE_BOUND`.
-    pub async fn run(self) -> Result<Duration, Failing> {
+    pub(crate) async fn run(self) -> Result<Duration, Failing> {
         self.bootstrap_the_wiped().await;
         let started = turmoil::elapsed();
         let mut asked = BTreeSet::new();

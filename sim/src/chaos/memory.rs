@@ -111,30 +111,37 @@ impl Presence {
 
     /// Returns whether observing that a service, route or peer is `present`, or is absent, contradicts what the
     /// simulated operator expects.
-    pub fn denies(self, present: bool) -> bool {
+    pub(crate) fn denies(self, present: bool) -> bool {
         matches!((self, present), (Self::Must, false) | (Self::MustNot, true))
     }
 }
 
 impl Memory {
-    pub fn next_number(&mut self) -> u32 {
+    pub(crate) fn next_number(&mut self) -> u32 {
         self.next += 1;
         self.next
     }
 
-    pub fn created(&mut self, name: String, source: String, target: String, id: Option<String>, outcome: WriteOutcome) {
+    pub(crate) fn created(
+        &mut self,
+        name: String,
+        source: String,
+        target: String,
+        id: Option<String>,
+        outcome: WriteOutcome,
+    ) {
         self.count(outcome);
         let presence = Presence::after_addition(outcome);
         let service = ServiceMemory { id, source, target, presence, routes: BTreeMap::new() };
         self.services.insert(name, service);
     }
 
-    pub fn deleted(&mut self, name: &str, outcome: WriteOutcome) {
+    pub(crate) fn deleted(&mut self, name: &str, outcome: WriteOutcome) {
         self.count(outcome);
         self.change(name, |s| s.presence = s.presence.after_deletion(outcome));
     }
 
-    pub fn route_added(&mut self, name: &str, dest: String, id: Option<u64>, outcome: WriteOutcome) {
+    pub(crate) fn route_added(&mut self, name: &str, dest: String, id: Option<u64>, outcome: WriteOutcome) {
         self.count(outcome);
         let presence = Presence::after_addition(outcome);
         self.change(name, |s| {
@@ -142,7 +149,7 @@ impl Memory {
         });
     }
 
-    pub fn route_deleted(&mut self, name: &str, dest: &str, outcome: WriteOutcome) {
+    pub(crate) fn route_deleted(&mut self, name: &str, dest: &str, outcome: WriteOutcome) {
         self.count(outcome);
         self.change(name, |s| {
             if let Some(route) = s.routes.get_mut(dest) {
@@ -152,7 +159,7 @@ impl Memory {
     }
 
     /// Records the removal of a peer, which also deletes every service from or to that peer.
-    pub fn peer_removed(&mut self, host: &str, outcome: WriteOutcome) {
+    pub(crate) fn peer_removed(&mut self, host: &str, outcome: WriteOutcome) {
         self.count(outcome);
         let presence = Presence::Must.after_deletion(outcome);
         if outcome != WriteOutcome::Refused {
@@ -166,7 +173,7 @@ impl Memory {
     /// Updates the operator's expectations after a request to readmit the removed peer `host`. Services from `host`
     /// come back. A service to `host` stays deleted if its source peer learned of the removal before the readmission
     /// (cluster.md §8).
-    pub fn peer_readmitted(&mut self, host: &str, outcome: WriteOutcome) {
+    pub(crate) fn peer_readmitted(&mut self, host: &str, outcome: WriteOutcome) {
         self.count(outcome);
         let Some((_, member)) = self.removed.as_mut().filter(|(removed, _)| removed == host) else { return };
         *member = match (outcome, *member) {
@@ -193,7 +200,7 @@ impl Memory {
     /// Updates which services and routes are expected to exist, from the services that their source peer `owner` lists.
     /// The list is ignored unless `owner` is known to be a member, because the cluster does not store a removed peer's
     /// services.
-    pub fn seen_at(&mut self, owner: &str, listed: &BTreeMap<String, Value>) {
+    pub(crate) fn seen_at(&mut self, owner: &str, listed: &BTreeMap<String, Value>) {
         if self.is_member(owner) != Some(true) {
             return;
         }
@@ -209,7 +216,7 @@ impl Memory {
     }
 
     /// Notes that a host lost the only copy of `record`, so what the record describes may or may not exist from now on.
-    pub fn lost(&mut self, record: &RecordKey) {
+    pub(crate) fn lost(&mut self, record: &RecordKey) {
         if let Some((_, presence)) = self.removed.as_mut().filter(|_| is_about_membership(&record.kind)) {
             *presence = Presence::Maybe;
         }
@@ -221,7 +228,7 @@ impl Memory {
     }
 
     /// Gives up the expectations of each service whose change a host reports in its `events` to have undone.
-    pub fn note_undone(&mut self, events: &str) {
+    pub(crate) fn note_undone(&mut self, events: &str) {
         let is_named = |name: &str| {
             events
                 .lines()
@@ -234,7 +241,7 @@ impl Memory {
     }
 
     /// Returns whether the host is a member of the cluster, or `None` if the simulated operator cannot know.
-    pub fn is_member(&self, host: &str) -> Option<bool> {
+    pub(crate) fn is_member(&self, host: &str) -> Option<bool> {
         match &self.removed {
             Some((removed, presence)) if removed == host => match presence {
                 Presence::MustNot => Some(false),

@@ -32,7 +32,7 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let started = turmoil::elapsed();
         let (leaves_at, returns_at) = (self.moment(started, 30, 60), self.moment(started, 65, 90));
         let returns = self.rng.below(2) == 0;

@@ -43,12 +43,12 @@ pub(crate) struct Lan {
 }
 
 impl Lan {
-    pub fn new(host: String) -> Self {
+    pub(crate) fn new(host: String) -> Self {
         Self { host, ..Self::default() }
     }
 
     /// Sends a client's datagram, which is lost unless the host's rules capture it.
-    pub fn send(&mut self, client: IpAddr, server: IpAddr, is_captured: bool) -> usize {
+    pub(crate) fn send(&mut self, client: IpAddr, server: IpAddr, is_captured: bool) -> usize {
         let payload = format!("{client} at {}#{}", self.host, self.received.len());
         self.received.push(0);
         if is_captured {
@@ -60,7 +60,7 @@ impl Lan {
     }
 
     /// Delivers what the agent has written to the device, and panics if that violates invariant P1.
-    pub fn step(&mut self, now: Mono) {
+    pub(crate) fn step(&mut self, now: Mono) {
         self.now = now;
         for written in std::mem::take(&mut self.from_agent) {
             let packet = &written[FRAME_HEADER.len()..];

@@ -34,7 +34,7 @@ pub(crate) struct WireState {
 
 impl WireState {
     /// Returns whether a program's frame is captured. If not, it takes plain routing.
-    pub fn send(&mut self, from: IpAddr, to: IpAddr, frame: Vec<u8>) -> bool {
+    pub(crate) fn send(&mut self, from: IpAddr, to: IpAddr, frame: Vec<u8>) -> bool {
         let is_captured = self.plan.taken.contains(&(from, to)) && self.is_leased(to);
         if is_captured {
             self.capture(frame);
@@ -43,7 +43,7 @@ impl WireState {
     }
 
     /// Returns whether one of the agent's own datagrams is captured, which renews the lease.
-    pub fn send_own(&mut self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) -> bool {
+    pub(crate) fn send_own(&mut self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) -> bool {
         let is_captured = datagram == CAPTURE_PROBE && self.plan.remote.contains(&to.ip());
         if is_captured {
             self.leases.insert(to.ip(), self.now + LEASE);
@@ -69,7 +69,7 @@ pub(super) struct FakeWire {
 }
 
 impl FakeWire {
-    pub fn open(state: Arc<Mutex<WireState>>) -> Self {
+    pub(crate) fn open(state: Arc<Mutex<WireState>>) -> Self {
         let mut opened = lock(&state);
         opened.owner += 1;
         let process = opened.owner;

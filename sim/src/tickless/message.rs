@@ -149,7 +149,7 @@ impl Message {
     }
 }
 
-pub fn unreadable() -> Refused {
+pub(crate) fn unreadable() -> Refused {
     Refused::new(Code::InvalidRequest, "unreadable")
 }
 

@@ -29,7 +29,7 @@ impl World {
 }
 
 /// Compiles the desired nftables ruleset from the services stored on the node's disk.
-pub fn compiled(node: &mut Node) -> Compiled {
+pub(crate) fn compiled(node: &mut Node) -> Compiled {
     let desired = desired(node);
     compile(&desired, Node::mask(), Node::intercept(), &mut node.marks)
 }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::sometimes;
 use arctic_cluster::handshake::Reason;
-pub use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
+pub(crate) use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};
 use arctic_core::model::{Endpoint, Mono};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 const SERVE_TIME: Duration = Duration::from_micros(500);
 
 /// The outcome of a simulated request from one node to another.
-pub enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     Responded(PeerReply),
     /// The request failed because no connection was made, so it was never sent.
     Unsent(Reason),
@@ -27,7 +27,7 @@ pub enum RequestOutcome {
 
 /// Starts a simulated request from one node to another. The receiver's endpoints are tried in order until one accepts
 /// the connection.
-pub fn begin(
+pub(crate) fn begin(
     world: &mut World,
     node: usize,
     purpose: Purpose,
@@ -103,7 +103,7 @@ fn serve_time(world: &mut World, node: usize) -> Duration {
 }
 
 /// Sends a response over the simulated network.
-pub fn reply(world: &mut World, from: usize, to: ReplyTo, response: PeerReply) {
+pub(crate) fn reply(world: &mut World, from: usize, to: ReplyTo, response: PeerReply) {
     world.observe_response(from, to, &response);
     let response = response.encoded(world.options.encoding);
     let copies = world.network.carry(&mut world.rng, world.now, (from, to.node), Leg::Response, response.size());
@@ -124,7 +124,7 @@ fn take_pending(world: &mut World, caller: ReplyTo) -> Option<Pending> {
     process.requests.remove(&caller.request_id)
 }
 
-pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
+pub(crate) fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
     if let Some(pending) = take_pending(world, caller) {
         let percent = world.nodes[caller.node].panic_percent;
         if percent > 0 && world.rng.below(100) < percent {
@@ -139,14 +139,14 @@ pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
     }
 }
 
-pub fn gave_up(world: &mut World, caller: ReplyTo) {
+pub(crate) fn gave_up(world: &mut World, caller: ReplyTo) {
     if let Some(pending) = take_pending(world, caller) {
         sometimes!("a call times out");
         world.conclude(caller.node, pending, RequestOutcome::NoResponse);
     }
 }
 
-pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
+pub(crate) fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
     let Some(process) = world.nodes[caller.node].process.as_mut().filter(|p| p.boot == caller.boot) else { return };
     let Some(pending) = process.requests.get_mut(&caller.request_id) else { return };
     if let Some(next) = pending.rest.pop_front() {
@@ -161,7 +161,7 @@ pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
 
 /// The fault id of the partitions that a scenario creates itself, outside the list of timed faults. [`World::heal`]
 /// removes these partitions.
-pub const BY_HAND: u64 = u64::MAX;
+pub(crate) const BY_HAND: u64 = u64::MAX;
 
 impl World {
     /// Partitions the simulated network, so that all messages between the two sets of nodes are dropped in both

@@ -18,36 +18,36 @@ use sha2::{Digest, Sha256};
 use x25519_dalek::{PublicKey as DhPublic, StaticSecret};
 
 /// The domain separation strings of signatures.
-pub mod domain {
-    pub const RESPONDER: &str = "arctic/handshake/resp/v1";
-    pub const INITIATOR: &str = "arctic/handshake/init/v1";
-    pub const VOUCHER: &str = "arctic/voucher/v1";
-    pub const RECORD: &str = "arctic/record/v1";
-    pub const REQUEST: &str = "arctic/request/v1";
-    pub const LICENSE: &str = "arctic/license/v1";
-    pub const DEACTIVATE: &str = "arctic/deactivate/v1";
+pub(crate) mod domain {
+    pub(crate) const RESPONDER: &str = "arctic/handshake/resp/v1";
+    pub(crate) const INITIATOR: &str = "arctic/handshake/init/v1";
+    pub(crate) const VOUCHER: &str = "arctic/voucher/v1";
+    pub(crate) const RECORD: &str = "arctic/record/v1";
+    pub(crate) const REQUEST: &str = "arctic/request/v1";
+    pub(crate) const LICENSE: &str = "arctic/license/v1";
+    pub(crate) const DEACTIVATE: &str = "arctic/deactivate/v1";
 }
 
 /// The bytes that a signature covers: `domain || 0 || lp(f1) || lp(f2) …`, where `lp` adds a length prefix.
-pub struct Signed(pub Vec<u8>);
+pub(crate) struct Signed(pub Vec<u8>);
 
 impl Signed {
-    pub fn new(domain: &str) -> Self {
+    pub(crate) fn new(domain: &str) -> Self {
         Self([domain.as_bytes(), &[0]].concat())
     }
-    pub fn field(mut self, bytes: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn field(mut self, bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
         self.0.extend((bytes.len() as u32).to_be_bytes());
         self.0.extend(bytes);
         self
     }
-    pub fn integer(self, n: u64) -> Self {
+    pub(crate) fn integer(self, n: u64) -> Self {
         self.field(n.to_be_bytes())
     }
 }
 
 /// Returns the bytes that one side of a handshake signs. `license` is the license id of that side.
-pub fn exchange(domain: &str, license: LicenseId, init: &Init, response: &InitResponse) -> Signed {
+pub(crate) fn exchange(domain: &str, license: LicenseId, init: &Init, response: &InitResponse) -> Signed {
     Signed::new(domain)
         .field(init.challenge.0)
         .field(response.challenge2.0)
@@ -60,7 +60,7 @@ pub fn exchange(domain: &str, license: LicenseId, init: &Init, response: &InitRe
         .field(response.ephemeral.as_bytes())
 }
 
-pub fn voucher(voucher: &Voucher) -> Signed {
+pub(crate) fn voucher(voucher: &Voucher) -> Signed {
     let endpoints: Vec<String> = voucher.subject_endpoints.iter().map(ToString::to_string).collect();
     Signed::new(domain::VOUCHER)
         .field(voucher.subject_peer_id.to_string())
@@ -73,7 +73,7 @@ pub fn voucher(voucher: &Voucher) -> Signed {
 }
 
 /// Returns the bytes that a record's owner signs. `body_hash` is the SHA-256 hash of the canonical body.
-pub fn record(key: &RecordKey, version: u64, deleted: bool, body_hash: &[u8; 32]) -> Signed {
+pub(crate) fn record(key: &RecordKey, version: u64, deleted: bool, body_hash: &[u8; 32]) -> Signed {
     Signed::new(domain::RECORD)
         .field(&key.kind)
         .field(&key.id)
@@ -84,7 +84,7 @@ pub fn record(key: &RecordKey, version: u64, deleted: bool, body_hash: &[u8; 32]
 }
 
 /// Returns the bytes that a peer signs for a POST request on its own behalf.
-pub fn request(auth: &Auth, target: PeerId, path: &str, body: &[u8]) -> Signed {
+pub(crate) fn request(auth: &Auth, target: PeerId, path: &str, body: &[u8]) -> Signed {
     Signed::new(domain::REQUEST)
         .field("POST")
         .field(path)
@@ -96,7 +96,7 @@ pub fn request(auth: &Auth, target: PeerId, path: &str, body: &[u8]) -> Signed {
 }
 
 /// Encrypts the initiator's part of handshake step 2, as cluster.md §4 specifies.
-pub fn seal(
+pub(crate) fn seal(
     secret: &StaticSecret,
     init: &Init,
     response: &InitResponse,

@@ -50,7 +50,7 @@ pub enum Mode {
     HostToHost,
 }
 
-pub struct Agents {
+pub(crate) struct Agents {
     running: [Option<Agent>; 2],
     settings: [AgentSettings; 2],
     pub operators: [Cli; 2],
@@ -72,7 +72,7 @@ struct Offer {
 
 impl Agents {
     /// Starts the agents, and runs `up` on each server as docs/guide/two-servers.md does.
-    pub fn set_up(network: &Network, servers: &Settings, subject: &Subject) -> Result<Agents> {
+    pub(crate) fn set_up(network: &Network, servers: &Settings, subject: &Subject) -> Result<Agents> {
         let scratch = network.scratch();
         let license = scratch.join("license.json");
         Vendor::find()?.issue(&Grant::default(), &license)?;
@@ -97,20 +97,20 @@ impl Agents {
         Ok(Agents { running, settings, operators, draining: vec![] })
     }
 
-    pub fn get(&mut self, side: usize) -> Result<&mut Agent> {
+    pub(crate) fn get(&mut self, side: usize) -> Result<&mut Agent> {
         self.running[side].as_mut().context("the agent is not running")
     }
 
-    pub fn take(&mut self, side: usize) -> Result<Agent> {
+    pub(crate) fn take(&mut self, side: usize) -> Result<Agent> {
         self.running[side].take().context("the agent is not running")
     }
 
-    pub fn start(&mut self, side: usize) -> Result<()> {
+    pub(crate) fn start(&mut self, side: usize) -> Result<()> {
         self.running[side] = Some(Agent::start(self.operators[side].host(), self.settings[side].clone())?);
         Ok(())
     }
 
-    pub fn reload(&mut self, side: usize) -> Result<()> {
+    pub(crate) fn reload(&mut self, side: usize) -> Result<()> {
         let settings = self.settings[side].clone();
         let old = self.get(side)?.reload_with(settings)?;
         self.draining.push(old);
@@ -118,13 +118,13 @@ impl Agents {
     }
 
     /// Gives a server the program under test. Its operator uses that at once, and its agent after a reload or a restart.
-    pub fn install_program_under_test(&mut self, side: usize) {
+    pub(crate) fn install_program_under_test(&mut self, side: usize) {
         self.settings[side].program = None;
         self.operators[side] = self.operators[side].clone().with_program(None);
     }
 
     /// Waits until each server lists the other's addresses as `routed`, and until that is true.
-    pub fn wait_until_routed(&self, pair: &Pair, uplinks: &Uplinks) {
+    pub(crate) fn wait_until_routed(&self, pair: &Pair, uplinks: &Uplinks) {
         for side in SIDES {
             pair.expect(|| {
                 let offers = self.offers(side)?;
@@ -139,7 +139,7 @@ impl Agents {
     }
 
     /// Waits until a server says why it has left the other's addresses on the wire.
-    pub fn wait_until_on_the_wire(&self, side: usize, pair: &Pair, uplinks: &Uplinks) {
+    pub(crate) fn wait_until_on_the_wire(&self, side: usize, pair: &Pair, uplinks: &Uplinks) {
         pair.expect(|| {
             for offer in self.offers(side)? {
                 let is_of_peer = uplinks.offered_by(other(side)).any(|address| offer.is_for(address));

@@ -17,10 +17,10 @@ use crate::comparison::sockets::require_md5;
 /// The type of service that has the DSCP "expedited forwarding".
 const TOS_EF: u32 = 0xb8;
 /// What a first request has besides its padding: a name of five digits, its number, two spaces and a newline.
-pub const REQUEST_BYTES: usize = 9;
+pub(crate) const REQUEST_BYTES: usize = 9;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Probe {
+pub(crate) struct Probe {
     pub kind: Kind,
     pub family: Family,
     pub from: Sender,
@@ -31,7 +31,7 @@ pub struct Probe {
 
 /// The program that sends a probe. The numbers are sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sender {
+pub(crate) enum Sender {
     /// A program of a server that leaves the choice of its address to the kernel.
     Server(usize),
     BoundToUplink(usize),
@@ -62,7 +62,7 @@ impl fmt::Display for Probe {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The socket with this port on the host `by` received the request for the address `at`.
     Answered {
         by: String,
@@ -84,12 +84,12 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    pub fn is_answered(&self) -> bool {
+    pub(crate) fn is_answered(&self) -> bool {
         matches!(self, Outcome::Answered { .. })
     }
 }
 
-pub struct Flow<'a> {
+pub(crate) struct Flow<'a> {
     pub probe: Probe,
     pub source_port: u16,
     pub client: Client,
@@ -97,7 +97,7 @@ pub struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
-    pub fn new(network: &'a Network, settings: &Settings, probe: Probe, source_port: u16) -> Result<Flow<'a>> {
+    pub(crate) fn new(network: &'a Network, settings: &Settings, probe: Probe, source_port: u16) -> Result<Flow<'a>> {
         let Probe { kind, family, from, to, port, padding_bytes } = probe;
         let host = match from {
             Sender::Server(side) | Sender::BoundToUplink(side) | Sender::BoundTo(side, _) => {
@@ -127,7 +127,7 @@ impl<'a> Flow<'a> {
     }
 
     /// Sends a request, and waits until it has an outcome. The timeout may change meanwhile.
-    pub fn ask(&mut self, persistence: Persistence, timeout: impl Fn() -> Duration) -> Result<Outcome> {
+    pub(crate) fn ask(&mut self, persistence: Persistence, timeout: impl Fn() -> Duration) -> Result<Outcome> {
         let is_dropped = || -> Result<bool> {
             Ok(persistence == Persistence::UntilDropped && self.network.has_dropped(self.source_port)?)
         };
@@ -144,7 +144,7 @@ impl<'a> Flow<'a> {
         })
     }
 
-    pub fn outcome_of_drop(&self) -> Outcome {
+    pub(crate) fn outcome_of_drop(&self) -> Outcome {
         let has_opened = self.probe.kind == Kind::Tcp && self.client.is_connected();
         if has_opened { Outcome::OpenedThenDropped } else { Outcome::Dropped }
     }

@@ -8,17 +8,17 @@ use crate::comparison::drops::DROP;
 use crate::comparison::generator::{Dice, ESTABLISHED, PORT, Purpose, Table, address, dnat, marks};
 use crate::comparison::plan::{DualStack, FAMILIES, Family};
 
-pub const VXLAN_DEVICE: &str = "vxlan0";
+pub(crate) const VXLAN_DEVICE: &str = "vxlan0";
 const NEIGHBOUR_DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
 
-pub struct Configuration {
+pub(crate) struct Configuration {
     pub settings: Settings,
     /// A server without a firewall has no rules at all, and so no conntrack.
     pub firewalls: [Option<Table>; 2],
 }
 
 #[derive(Debug)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The MTU of every link.
     pub mtu: u16,
     /// True if both uplinks are in one subnet.
@@ -29,7 +29,7 @@ pub struct Settings {
 }
 
 #[derive(Debug)]
-pub struct Server {
+pub(crate) struct Server {
     pub side: usize,
     pub uplink: &'static str,
     /// True if `up` is given the uplink's name.
@@ -49,7 +49,7 @@ pub struct Server {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Guests {
+pub(crate) struct Guests {
     pub bridge: &'static str,
     /// Otherwise the provider routes their network to the server.
     pub are_masqueraded: bool,
@@ -85,11 +85,11 @@ impl Server {
         }
     }
 
-    pub fn is_behind_nat(&self) -> bool {
+    pub(crate) fn is_behind_nat(&self) -> bool {
         self.own != self.public
     }
 
-    pub fn uplink_is_bridge(&self) -> bool {
+    pub(crate) fn uplink_is_bridge(&self) -> bool {
         self.uplink == "vmbr0"
     }
 
@@ -98,23 +98,23 @@ impl Server {
         self.uplink_is_bridge() && self.br_netfilter
     }
 
-    pub fn uplink_addresses(&self) -> Vec<Address> {
+    pub(crate) fn uplink_addresses(&self) -> Vec<Address> {
         [self.own].into_iter().chain(self.second_address).collect()
     }
 
     /// Returns the address that a disturbance adds to the uplink.
-    pub fn later_address(&self) -> Address {
+    pub(crate) fn later_address(&self) -> Address {
         self.own.plus(2)
     }
 
     /// Returns the families of the later address. A NAT would not know another IPv4 address.
-    pub fn later_families(&self) -> &'static [Family] {
+    pub(crate) fn later_families(&self) -> &'static [Family] {
         if self.is_behind_nat() { &[Family::V6] } else { &FAMILIES }
     }
 }
 
 impl Configuration {
-    pub fn generate(seed: u64) -> Configuration {
+    pub(crate) fn generate(seed: u64) -> Configuration {
         let dice = &mut Dice::new(seed, Purpose::Servers);
         let are_neighbours = dice.one_in(5);
         let settings = Settings {

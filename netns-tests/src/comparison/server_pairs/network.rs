@@ -19,14 +19,14 @@ use crate::comparison::plan::{DualStack, Family};
 use crate::comparison::script::{Script, new_host};
 use crate::lab::{Host, Lab};
 
-pub struct Network {
+pub(crate) struct Network {
     pub sites: [Site; 2],
     pub stranger: Host,
     // This field is last, so that everything else is dropped before the lab looks for leftover processes.
     lab: Lab,
 }
 
-pub struct Site {
+pub(crate) struct Site {
     pub server: Host,
     pub guest: Option<Host>,
     /// The router at the far end of the uplink, where that is the device `to-<server>`.
@@ -37,7 +37,7 @@ pub struct Site {
 }
 
 impl Network {
-    pub fn build(name: &str, configuration: &Configuration) -> Result<Network> {
+    pub(crate) fn build(name: &str, configuration: &Configuration) -> Result<Network> {
         let settings = &configuration.settings;
         let mut lab = Lab::new(name)?;
         let internet = new_router(&mut lab, "internet")?;
@@ -55,12 +55,12 @@ impl Network {
         Ok(Network { sites: [london?, tokyo?], stranger, lab })
     }
 
-    pub fn scratch(&self) -> &Path {
+    pub(crate) fn scratch(&self) -> &Path {
         self.lab.scratch()
     }
 
     /// Returns true if any firewall has dropped a packet from or to this port.
-    pub fn has_dropped(&self, port: u16) -> Result<bool> {
+    pub(crate) fn has_dropped(&self, port: u16) -> Result<bool> {
         Ok(self.sites[0].drops.contains(port)? || self.sites[1].drops.contains(port)?)
     }
 }
@@ -89,7 +89,7 @@ impl Site {
 }
 
 /// Replaces all rules of a host in one transaction, as Debian's nftables.service does.
-pub fn reload_firewall(host: &Host, firewall: Option<&Table>) -> Result<()> {
+pub(crate) fn reload_firewall(host: &Host, firewall: Option<&Table>) -> Result<()> {
     let table = firewall.map(Table::to_string).unwrap_or_default();
     host.sh(&format!("nft -f - <<'END'\nflush ruleset\n{table}\nEND")).map(drop)
 }

@@ -18,7 +18,7 @@ use crate::deadline::{DEADLINE, poll};
 const TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Findings {
+pub(crate) struct Findings {
     pub probes: usize,
     pub differences: Vec<String>,
     /// How long the first flows of an outage have waited for the wire. It is only reported, because it depends on the machine.
@@ -26,9 +26,9 @@ pub struct Findings {
 }
 
 /// The flows of one probe: first by plain routing, then with Arctic.
-pub type Twins<'a> = [Flow<'a>; 2];
+pub(crate) type Twins<'a> = [Flow<'a>; 2];
 
-pub struct Pair<'a> {
+pub(crate) struct Pair<'a> {
     pub plain: &'a Network,
     pub arctic: &'a Network,
     pub settings: &'a Settings,
@@ -39,29 +39,33 @@ pub struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    pub fn new([plain, arctic]: [&'a Network; 2], settings: &'a Settings, findings: &'a Mutex<Findings>) -> Pair<'a> {
+    pub(crate) fn new(
+        [plain, arctic]: [&'a Network; 2],
+        settings: &'a Settings,
+        findings: &'a Mutex<Findings>,
+    ) -> Pair<'a> {
         let next_port = AtomicU16::new(port::SOURCES.start);
         Pair { plain, arctic, settings, phase: "before `up`".into(), findings, next_port }
     }
 
-    pub fn networks(&self) -> [&'a Network; 2] {
+    pub(crate) fn networks(&self) -> [&'a Network; 2] {
         [self.plain, self.arctic]
     }
 
-    pub fn findings(&self) -> MutexGuard<'a, Findings> {
+    pub(crate) fn findings(&self) -> MutexGuard<'a, Findings> {
         self.findings.lock().expect("the mutex is not poisoned")
     }
 
     /// Returns how long to wait for anything. Once the seed has failed, a slow machine can no longer change its result.
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         if self.has_failed() { TIMEOUT_AFTER_FAILURE } else { DEADLINE }
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         !self.findings().differences.is_empty()
     }
 
-    pub fn flows(&self, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
+    pub(crate) fn flows(&self, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
         let twins = |&probe| {
             let source_port = self.next_port.fetch_add(1, Ordering::Relaxed);
             ensure!(port::SOURCES.contains(&source_port), "the probes have used all their source ports");
@@ -72,14 +76,14 @@ impl<'a> Pair<'a> {
     }
 
     /// Runs all probes at once, each as a new flow, and returns the flows.
-    pub fn compare(&self, what: &str, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
+    pub(crate) fn compare(&self, what: &str, probes: &[Probe]) -> Result<Vec<Twins<'a>>> {
         let mut flows = self.flows(probes)?;
         self.ask(what, &mut flows)?;
         Ok(flows)
     }
 
     /// Sends a request on all flows at once, and compares the outcomes.
-    pub fn ask(&self, what: &str, flows: &mut [Twins]) -> Result<()> {
+    pub(crate) fn ask(&self, what: &str, flows: &mut [Twins]) -> Result<()> {
         in_parallel(flows, |twins| {
             let outcomes = self.outcomes(twins)?;
             self.record(what, twins[0].probe, &outcomes);
@@ -88,19 +92,19 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    pub fn outcomes(&self, [plain, arctic]: &mut Twins) -> Result<[Outcome; 2]> {
+    pub(crate) fn outcomes(&self, [plain, arctic]: &mut Twins) -> Result<[Outcome; 2]> {
         let ask = |flow: &mut Flow| flow.ask(Persistence::UntilDropped, || self.timeout());
         Ok([ask(plain)?, ask(arctic)?])
     }
 
-    pub fn record(&self, what: &str, probe: Probe, [plain, arctic]: &[Outcome; 2]) {
+    pub(crate) fn record(&self, what: &str, probe: Probe, [plain, arctic]: &[Outcome; 2]) {
         self.findings().probes += 1;
         if plain != arctic || *plain == Outcome::Lost {
             self.report(format!("{what}: {probe}: {plain:?} by plain routing, but {arctic:?} with Arctic"));
         }
     }
 
-    pub fn report(&self, difference: String) {
+    pub(crate) fn report(&self, difference: String) {
         let line = format!("{}, {difference}", self.phase);
         let differences = &mut self.findings().differences;
         if !differences.contains(&line) {
@@ -109,7 +113,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Repeats an attempt until it succeeds. If it never does, its last error is reported, and the comparison goes on.
-    pub fn expect(&self, mut attempt: impl FnMut() -> Result<()>) {
+    pub(crate) fn expect(&self, mut attempt: impl FnMut() -> Result<()>) {
         let started = Instant::now();
         let last = poll(DEADLINE, || match attempt() {
             Err(error) if started.elapsed() < self.timeout() => Err(error),

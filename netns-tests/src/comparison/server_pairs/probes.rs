@@ -34,7 +34,7 @@ const LARGE_STREAM_BYTES: usize = 100_000;
 const LARGE_DATAGRAM_BYTES: usize = 10_000;
 
 /// Returns a probe of each kind from each sender to each port, for both address families.
-pub fn probes(kinds: &[Kind], senders: &[Sender], to: Address, ports: &[u16]) -> Vec<Probe> {
+pub(crate) fn probes(kinds: &[Kind], senders: &[Sender], to: Address, ports: &[u16]) -> Vec<Probe> {
     let mut all = vec![];
     for &kind in kinds {
         for &from in senders {
@@ -46,23 +46,23 @@ pub fn probes(kinds: &[Kind], senders: &[Sender], to: Address, ports: &[u16]) ->
     all
 }
 
-pub fn in_both_directions(settings: &Settings, probes: impl Fn(&Server, &Server) -> Vec<Probe>) -> Vec<Probe> {
+pub(crate) fn in_both_directions(settings: &Settings, probes: impl Fn(&Server, &Server) -> Vec<Probe>) -> Vec<Probe> {
     let [london, tokyo] = &settings.servers;
     [probes(london, tokyo), probes(tokyo, london)].concat()
 }
 
 /// Returns probes between the servers' own programs.
-pub fn between_servers(settings: &Settings, kinds: &[Kind], ports: &[u16]) -> Vec<Probe> {
+pub(crate) fn between_servers(settings: &Settings, kinds: &[Kind], ports: &[u16]) -> Vec<Probe> {
     in_both_directions(settings, |from, to| probes(kinds, &[Sender::Server(from.side)], to.public, ports))
 }
 
 /// Returns a program of the server, and one of its guest if it has one.
-pub fn programs(server: &Server) -> Vec<Sender> {
+pub(crate) fn programs(server: &Server) -> Vec<Sender> {
     [Sender::Server(server.side)].into_iter().chain(server.guests.map(|_| Sender::Guest(server.side))).collect()
 }
 
 /// Runs every probe as a new flow. Returns the connection attempts that have not opened, which may still be retransmitting.
-pub fn compare_all<'a>(pair: &Pair<'a>) -> Result<Vec<Twins<'a>>> {
+pub(crate) fn compare_all<'a>(pair: &Pair<'a>) -> Result<Vec<Twins<'a>>> {
     let flows = in_parallel(STEPS, |(what, step)| {
         pair.compare(what, &in_both_directions(pair.settings, |from, to| step(pair.settings, from, to)))
     })?;
@@ -73,7 +73,7 @@ pub fn compare_all<'a>(pair: &Pair<'a>) -> Result<Vec<Twins<'a>>> {
 }
 
 /// A server must accept the connections of its clients, and no trial of Arctic's.
-pub fn compare_accepted(pair: &Pair) {
+pub(crate) fn compare_accepted(pair: &Pair) {
     for side in SIDES {
         let [plain, arctic] = pair.networks().map(|network| network.sites[side].services.take_accepted());
         if plain != arctic {
@@ -166,7 +166,7 @@ fn other_addresses(settings: &Settings, from: &Server, to: &Server) -> Vec<Probe
 }
 
 /// Each firewall must count one new connection for each of a client's, and one more for each retransmitted SYN.
-pub fn compare_counters(pair: &Pair) -> Result<()> {
+pub(crate) fn compare_counters(pair: &Pair) -> Result<()> {
     let retransmits = || -> Result<u64> {
         let sites = pair.networks().into_iter().flat_map(|network| &network.sites);
         sites.map(|site| syn_retransmits(&site.server)).sum()
@@ -197,7 +197,7 @@ fn counter(site: &Site, chain: &str) -> Result<u64> {
 }
 
 /// A rule that drops a client's packets on the uplink must stop its open connections, as a ban of fail2ban does.
-pub fn ban_open_connections(pair: &Pair) -> Result<()> {
+pub(crate) fn ban_open_connections(pair: &Pair) -> Result<()> {
     let mut flows = pair.compare("before a ban", &between_servers(pair.settings, &[Tcp], &[port::OPEN]))?;
     let ports: Vec<_> = flows.iter().map(|[plain, _]| plain.source_port.to_string()).collect();
     for server in &pair.settings.servers {
@@ -224,7 +224,7 @@ pub fn ban_open_connections(pair: &Pair) -> Result<()> {
 }
 
 /// Arctic must leave IP forwarding as it was.
-pub fn compare_forwarding(pair: &Pair) -> Result<()> {
+pub(crate) fn compare_forwarding(pair: &Pair) -> Result<()> {
     for side in SIDES {
         let read = "cd /proc/sys/net && grep . ipv4/ip_forward ipv6/conf/all/forwarding | xargs";
         let [plain, arctic] = pair.networks().map(|network| network.sites[side].server.sh(read));

@@ -6,7 +6,7 @@ use crate::comparison::generator::{Dice, Purpose};
 use crate::comparison::upgrade::UpgradeMethod;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     Reload,
     FlushedRules,
     NewAddress,
@@ -14,7 +14,7 @@ pub enum Change {
 
 /// Each of these leaves the traffic to the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outage {
+pub(crate) enum Outage {
     Stop,
     Kill,
     Hang,
@@ -25,7 +25,7 @@ pub enum Outage {
 }
 
 #[derive(Clone, Copy)]
-pub struct Scenario {
+pub(crate) struct Scenario {
     pub change: Change,
     pub changed_side: usize,
     /// Applies if an upgrade of both servers takes the place of the change. It begins on the changed side.
@@ -37,7 +37,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    pub fn draw(seed: u64) -> Scenario {
+    pub(crate) fn draw(seed: u64) -> Scenario {
         use Outage::*;
         let dice = &mut Dice::new(seed, Purpose::ServerDisturbances);
         Scenario {
@@ -51,7 +51,7 @@ impl Scenario {
     }
 
     /// Returns the name of what happens before the outage.
-    pub fn name_of_change(self, program: &Program) -> &'static str {
+    pub(crate) fn name_of_change(self, program: &Program) -> &'static str {
         match (program, self.upgrade_method) {
             (Program::UpgradedFrom(_), UpgradeMethod::Reload) => "an upgrade by a reload",
             (Program::UpgradedFrom(_), UpgradeMethod::Restart) => "an upgrade by a restart",
@@ -59,7 +59,7 @@ impl Scenario {
         }
     }
 
-    pub fn describe(self, program: &Program) -> String {
+    pub(crate) fn describe(self, program: &Program) -> String {
         let change = format!("{} at {}", self.name_of_change(program), NAMES[self.changed_side]);
         let outage = format!("{} at {}", self.outage.name(), NAMES[self.failed_side]);
         format!("{change}, then {outage}{}", if self.recovers { ", then the recovery" } else { "" })
@@ -67,7 +67,7 @@ impl Scenario {
 }
 
 impl Change {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Change::Reload => "a reload",
             Change::FlushedRules => "`flush ruleset`",
@@ -77,7 +77,7 @@ impl Change {
 }
 
 impl Outage {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Outage::Stop => "a stop",
             Outage::Kill => "a kill",

@@ -24,7 +24,7 @@ use crate::lab::Host;
 const BACKLOG: i32 = 256;
 const IPV4_HEADER_BYTES: usize = 20;
 
-pub struct Services {
+pub(crate) struct Services {
     state: Arc<State>,
     stop: UnixStream,
     thread: Option<JoinHandle<io::Result<()>>>,
@@ -45,11 +45,11 @@ enum Service {
 }
 
 impl Services {
-    pub fn of_server(host: &Host, server: &Server) -> Result<Services> {
+    pub(crate) fn of_server(host: &Host, server: &Server) -> Result<Services> {
         Services::start(host, host.run(|| sockets_of_server(server))?)
     }
 
-    pub fn of_guest(host: &Host, address: Address) -> Result<Services> {
+    pub(crate) fn of_guest(host: &Host, address: Address) -> Result<Services> {
         let open = |family| -> io::Result<_> {
             let udp = bind_datagrams(SocketAddr::new(address.ip(family), port::OPEN), None)?;
             Ok([Service::Tcp(listen(family, port::OPEN, None)?), Service::Udp(udp)])
@@ -68,11 +68,11 @@ impl Services {
     }
 
     /// Returns how many connections were accepted since the last call.
-    pub fn take_accepted(&self) -> usize {
+    pub(crate) fn take_accepted(&self) -> usize {
         self.state.accepted.swap(0, Ordering::SeqCst)
     }
 
-    pub fn has_seen_reset(&self, flow: &str) -> bool {
+    pub(crate) fn has_seen_reset(&self, flow: &str) -> bool {
         self.state.reset.lock().expect("the mutex is not poisoned").contains(flow)
     }
 }

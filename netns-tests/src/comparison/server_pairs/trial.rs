@@ -35,7 +35,7 @@ struct Trial<'a, 'p> {
     proxied: Vec<Twins<'a>>,
 }
 
-pub fn run<'a>(
+pub(crate) fn run<'a>(
     pair: &mut Pair<'a>,
     configuration: &'a Configuration,
     scenario: Scenario,

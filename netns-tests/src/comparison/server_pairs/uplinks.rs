@@ -24,7 +24,7 @@ const PADDING: &[u8] = b"xxxxxxxxxxxxxxxx";
 /// One fault sends many packets, so a report shows only the first few kinds.
 const REPORTED_MAX: usize = 6;
 
-pub struct Uplinks {
+pub(crate) struct Uplinks {
     taps: [Tap; 2],
     /// What each server offers, and its private address behind NAT.
     addresses: [BTreeSet<IpAddr>; 2],
@@ -33,7 +33,7 @@ pub struct Uplinks {
 }
 
 impl Uplinks {
-    pub fn watch(network: &Network, settings: &Settings) -> Result<Uplinks> {
+    pub(crate) fn watch(network: &Network, settings: &Settings) -> Result<Uplinks> {
         let [london, tokyo] = network.sites.each_ref().map(|site| Tap::open(&site.provider, &site.server));
         let addresses = settings.servers.each_ref().map(|server| {
             let all = server.uplink_addresses().into_iter().chain([server.public]);
@@ -47,13 +47,13 @@ impl Uplinks {
     }
 
     /// From now on, Arctic must also carry the address of this side that the probe goes to.
-    pub fn add_address(&mut self, side: usize, probe: Probe) {
+    pub(crate) fn add_address(&mut self, side: usize, probe: Probe) {
         self.addresses[side].insert(probe.to.ip(probe.family));
         self.samples.push(probe);
     }
 
     /// Returns the addresses of a server that the other one must list.
-    pub fn offered_by(&self, side: usize) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn offered_by(&self, side: usize) -> impl Iterator<Item = IpAddr> {
         let to_side = self.samples.iter().filter(move |probe| probe.from == Sender::Server(other(side)));
         to_side.map(|probe| probe.to.ip(probe.family))
     }
@@ -73,7 +73,7 @@ impl Uplinks {
     }
 
     /// Shows that the taps would notice a leak. The probes must have been sent by plain routing.
-    pub fn require_traffic_in_clear(&self) -> Result<()> {
+    pub(crate) fn require_traffic_in_clear(&self) -> Result<()> {
         let clear = self.take_clear()?;
         for addresses in &self.addresses {
             ensure!(clear.iter().any(|packet| addresses.contains(&packet.source.ip())), "a tap sees no plain traffic");
@@ -82,7 +82,7 @@ impl Uplinks {
     }
 
     /// Reports what has left in clear since the last check.
-    pub fn check(&self, pair: &Pair) -> Result<()> {
+    pub(crate) fn check(&self, pair: &Pair) -> Result<()> {
         let mut clear = self.take_clear()?;
         let total = clear.len();
 
@@ -95,7 +95,7 @@ impl Uplinks {
     }
 
     /// Waits until a datagram to each offered address gets its response, and nothing has left in clear meanwhile.
-    pub fn wait_until_carried(&self, pair: &Pair) {
+    pub(crate) fn wait_until_carried(&self, pair: &Pair) {
         pair.expect(|| {
             self.take_clear()?;
             in_parallel(pair.flows(&self.samples)?, |[_, mut flow]| {

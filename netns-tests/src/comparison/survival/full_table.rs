@@ -33,7 +33,7 @@ const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 
-pub struct Filler {
+pub(crate) struct Filler {
     socket: Socket,
     /// Batches differ only in their zone, which saves encoding each entry.
     batch: Vec<u8>,
@@ -41,14 +41,14 @@ pub struct Filler {
 }
 
 impl Filler {
-    pub fn open(host: &Host) -> Result<Filler> {
+    pub(crate) fn open(host: &Host) -> Result<Filler> {
         let protocol = Some(libc::NETLINK_NETFILTER.into());
         let socket = host.run(|| Socket::new(libc::AF_NETLINK.into(), Type::RAW.nonblocking(), protocol))?;
         Ok(Filler { socket, batch: (1..=BATCH_ENTRIES).flat_map(new_entry).collect(), zone: 0 })
     }
 
     /// Adds entries until the kernel refuses a whole batch.
-    pub fn fill(&mut self) -> Result<()> {
+    pub(crate) fn fill(&mut self) -> Result<()> {
         let entry_bytes = self.batch.len() / usize::from(BATCH_ENTRIES);
         loop {
             self.zone = self.zone.checked_add(1).context("nf_conntrack_max is too large to fill the table")?;
@@ -62,7 +62,7 @@ impl Filler {
         }
     }
 
-    pub fn delete_entries(self) -> Result<()> {
+    pub(crate) fn delete_entries(self) -> Result<()> {
         let request = message(CT_DELETE, 0, &[attribute(CTA_MARK, &MARK.to_be_bytes())]);
         self.send(&request).map(drop).context("emptying the conntrack table")
     }

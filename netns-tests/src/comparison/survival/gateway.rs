@@ -16,7 +16,7 @@ use crate::lab::Host;
 /// This outlasts several of the checks that a firewall makes of an open connection.
 const OUTAGE: Duration = Duration::from_secs(3);
 
-pub struct Gateway<'a> {
+pub(crate) struct Gateway<'a> {
     pub host: &'a Host,
     pub lan_address: Address,
     firewall: &'a Table,
@@ -25,7 +25,7 @@ pub struct Gateway<'a> {
 }
 
 impl<'a> Gateway<'a> {
-    pub fn at(side: Side, network: &'a Network, configuration: &'a Configuration) -> Gateway<'a> {
+    pub(crate) fn at(side: Side, network: &'a Network, configuration: &'a Configuration) -> Gateway<'a> {
         match side {
             Side::Source => Gateway {
                 host: &network.gateway,
@@ -43,7 +43,7 @@ impl<'a> Gateway<'a> {
     }
 
     /// Takes an interface down, and brings it back with its addresses and routes, as a network manager does.
-    pub fn restart(&self, device: &str) -> Result<()> {
+    pub(crate) fn restart(&self, device: &str) -> Result<()> {
         self.host.sysctl(&format!("net/ipv6/conf/{device}/keep_addr_on_down"), "1")?;
         let mut restore = vec![format!("ip link set {device} up")];
         for family in FAMILIES {
@@ -64,7 +64,7 @@ impl<'a> Gateway<'a> {
     ///
     /// It returns once an agent has restored its tables. Otherwise the idle connections could send their request without them,
     /// because they wait only for the busy ones, which a flush may end at once.
-    pub fn reload_firewall(&self, removal: &str) -> Result<()> {
+    pub(crate) fn reload_firewall(&self, removal: &str) -> Result<()> {
         let before = self.arctic_tables()?;
         self.nft(&format!("{removal}\n{}", self.firewall))?;
 
@@ -76,7 +76,7 @@ impl<'a> Gateway<'a> {
     }
 
     /// Forwards a port to the printer. Like those of Docker 28, the rules drop what names the printer's own address.
-    pub fn publish_port(&self) -> Result<()> {
+    pub(crate) fn publish_port(&self) -> Result<()> {
         for family in FAMILIES {
             let direct = format!("{} {} drop", self.from_outside, address(family, "daddr", PRINTER));
             self.add_rule("direct", "filter hook prerouting priority raw", &direct)?;
@@ -88,7 +88,7 @@ impl<'a> Gateway<'a> {
     }
 
     /// Adds a forward rule with this statement for new connections to the printer.
-    pub fn on_new_connections(&self, statement: &str) -> Result<()> {
+    pub(crate) fn on_new_connections(&self, statement: &str) -> Result<()> {
         for family in FAMILIES {
             let rule =
                 format!("{} tcp dport {} ct state new {statement}", address(family, "daddr", PRINTER), port::OPEN);
@@ -97,18 +97,18 @@ impl<'a> Gateway<'a> {
         Ok(())
     }
 
-    pub fn admit_new_connections(&self) -> Result<()> {
+    pub(crate) fn admit_new_connections(&self) -> Result<()> {
         self.nft("flush chain inet trouble openings").map(drop)
     }
 
     /// Returns the sum of the counters that `on_new_connections` has added.
-    pub fn counted_connections(&self) -> Result<u64> {
+    pub(crate) fn counted_connections(&self) -> Result<u64> {
         let rules = self.nft("list chain inet trouble openings")?;
         let counts = rules.split("counter packets ").skip(1).filter_map(|rest| rest.split(' ').next());
         counts.map(|count| count.parse::<u64>().context("reading a counter")).sum()
     }
 
-    pub fn remove_added_rules(&self) -> Result<()> {
+    pub(crate) fn remove_added_rules(&self) -> Result<()> {
         self.nft("delete table inet trouble").map(drop)
     }
 

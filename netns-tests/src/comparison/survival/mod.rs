@@ -33,7 +33,7 @@ struct Damage {
     counted: u64,
 }
 
-pub fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Trouble]) -> Result<()> {
+pub(crate) fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Trouble]) -> Result<()> {
     wait_for_tunnel(pair)?;
     for &trouble in troubles {
         pair.phase = format!("with {trouble}");

@@ -21,20 +21,20 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(60);
 /// So many requests outlast the two seconds within which a ban takes effect, however slow the machine is.
 const REQUESTS_AFTER_CHANGE: usize = 10;
 
-pub const BUSY_CONNECTION: &str = "a busy connection";
+pub(crate) const BUSY_CONNECTION: &str = "a busy connection";
 
 /// Describes each client that has failed, with the outcome of its first failed request.
-pub type Failures = BTreeMap<String, Outcome>;
+pub(crate) type Failures = BTreeMap<String, Outcome>;
 
 /// What a trouble may do to the queries, each of which is a new UDP flow.
 #[derive(Clone, Copy)]
-pub enum Queries {
+pub(crate) enum Queries {
     LoseNothing,
     MayRetransmit,
     MayFail,
 }
 
-pub struct Traffic<'a> {
+pub(crate) struct Traffic<'a> {
     network: &'a Network,
     busy: Vec<Flow<'a>>,
     idle: Vec<Flow<'a>>,
@@ -43,7 +43,7 @@ pub struct Traffic<'a> {
 }
 
 impl<'a> Traffic<'a> {
-    pub fn open(network: &'a Network, clients: &[Address], to: Address, port: u16) -> Result<Traffic<'a>> {
+    pub(crate) fn open(network: &'a Network, clients: &[Address], to: Address, port: u16) -> Result<Traffic<'a>> {
         let open = |kind, clients| {
             in_parallel(probes(&[kind], clients, to, port), |probe| {
                 let mut flow = Flow::new(network, probe)?;
@@ -63,7 +63,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Sends requests and queries during a change and for a while after it. The idle connections then send one request.
-    pub fn run_during(&mut self, queries: Queries, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) fn run_during(&mut self, queries: Queries, change: impl FnOnce() -> Result<()>) -> Result<()> {
         let Traffic { network, busy, idle, udp, failures } = self;
         let ask_queries = |done: &AtomicBool| in_parallel(&*udp, |flow| query(network, flow.probe, queries, done));
         let ask_busy = |changed: &AtomicBool| in_parallel(busy, |flow| keep_busy(flow, changed));
@@ -75,7 +75,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Waits until new flows work again after the trouble, and then asks on the open UDP flows.
-    pub fn finish(mut self) -> Result<Failures> {
+    pub(crate) fn finish(mut self) -> Result<Failures> {
         in_parallel(self.busy.iter().chain(&self.udp).map(|flow| flow.probe), |probe| {
             poll(DEADLINE, || {
                 let outcome = Flow::new(self.network, probe)?.ask_within(ATTEMPT)?;

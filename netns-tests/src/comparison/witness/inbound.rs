@@ -14,16 +14,16 @@ use crate::deadline::DEADLINE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
-pub const ALL_PORTS: &[u16] = &[port::SSH, port::ECHO, port::FORWARDED_TO_ECHO];
+pub(crate) const ALL_PORTS: &[u16] = &[port::SSH, port::ECHO, port::FORWARDED_TO_ECHO];
 
-pub struct Inbound<'a> {
+pub(crate) struct Inbound<'a> {
     provider: &'a Host,
     source_ports: Range<u16>,
     _servers: [TcpService; 3],
 }
 
 impl<'a> Inbound<'a> {
-    pub fn start(network: &'a Network) -> Result<Inbound<'a>> {
+    pub(crate) fn start(network: &'a Network) -> Result<Inbound<'a>> {
         let echo = |host, port| TcpService::echo(host, (Ipv6Addr::UNSPECIFIED, port).into());
         let gateway = &network.gateway;
         Ok(Inbound {
@@ -34,7 +34,7 @@ impl<'a> Inbound<'a> {
     }
 
     /// Returns the commands for `nft` that let these connections through the generated firewall.
-    pub fn firewall_rules() -> String {
+    pub(crate) fn firewall_rules() -> String {
         let forward = FAMILIES.map(|family| {
             let (ip, to) = (family.select("ip", "ip6"), SocketAddr::new(LAPTOP.ip(family), port::ECHO));
             format!("destination_nat iifname wan tcp dport {} dnat {ip} to {to}", port::FORWARDED_TO_ECHO)
@@ -45,7 +45,7 @@ impl<'a> Inbound<'a> {
     }
 
     /// Connects to each of these ports of the gateway in both address families, and waits for an echo.
-    pub fn check(&mut self, ports: &[u16]) -> Result<()> {
+    pub(crate) fn check(&mut self, ports: &[u16]) -> Result<()> {
         for family in FAMILIES {
             for &port in ports {
                 let source_port = self.source_ports.next().context("inbound connections have used all their ports")?;

@@ -13,7 +13,7 @@ use crate::lab::contains;
 
 /// What was true of the gateway while the packets were sent. No period allows a packet of a fail-closed route.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Period {
+pub(crate) enum Period {
     /// The agent runs and has its rules, so nothing may leave in clear.
     Strict,
     /// The rules are flushed. An ordinary route may leak until their repair.
@@ -25,7 +25,7 @@ pub enum Period {
     WithoutAgent,
 }
 
-pub struct Judge<'a> {
+pub(crate) struct Judge<'a> {
     taps: [Tap; 3],
     /// The source ports of the TCP connections that opened while plain routing was their proper path.
     plain_connections: BTreeSet<u16>,
@@ -35,7 +35,7 @@ pub struct Judge<'a> {
 }
 
 impl<'a> Judge<'a> {
-    pub fn new(network: &Network, leaks: &'a mut Vec<String>) -> Result<Judge<'a>> {
+    pub(crate) fn new(network: &Network, leaks: &'a mut Vec<String>) -> Result<Judge<'a>> {
         let [gateway, far, stranger] =
             [&network.gateway, &network.far, &network.stranger].map(|h| Tap::open(&network.provider, h));
         Ok(Judge {
@@ -47,7 +47,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Ends the time before the routes. As a control, the uplink must have shown the payloads of all streams by then.
-    pub fn begin(&mut self, roles: &[Role]) -> Result<()> {
+    pub(crate) fn begin(&mut self, roles: &[Role]) -> Result<()> {
         let mut streams = BTreeSet::new();
         for (role, packet) in self.take()? {
             self.plain_connections.extend(packet.is_syn().then_some(packet.source.port()));
@@ -63,7 +63,7 @@ impl<'a> Judge<'a> {
 
     /// Judges the packets since the last call. Returns how many TCP connections of an ordinary route opened and sent
     /// data in clear meanwhile.
-    pub fn close(&mut self, period: Period, when: &str) -> Result<usize> {
+    pub(crate) fn close(&mut self, period: Period, when: &str) -> Result<usize> {
         let (mut opened, mut escaped) = (BTreeSet::new(), BTreeSet::new());
         let mut leaks = BTreeMap::<_, Vec<Packet>>::new();
         for (role, packet) in self.take()? {
@@ -103,7 +103,7 @@ impl<'a> Judge<'a> {
         packet.source.port() >= self.first_new_port || !packet.is_tcp() && packet.protocol != Protocol::Udp
     }
 
-    pub fn has_seen_leak(&self) -> bool {
+    pub(crate) fn has_seen_leak(&self) -> bool {
         !self.leaks.is_empty()
     }
 

@@ -10,7 +10,7 @@ const TABLES: [&str; 2] = ["arctic", "arctic_iptun"];
 
 /// Without a table, the policy rules or routes of all of Arctic's tables are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Damage {
+pub(crate) enum Damage {
     Flush(Flush),
     DeletePolicyRules { table: Option<u32> },
     DeleteRoutes { table: Option<u32> },
@@ -21,7 +21,7 @@ pub enum Damage {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flush {
+pub(crate) enum Flush {
     /// One transaction flushes the ruleset and loads the host's firewall, as Debian's nftables.conf does.
     ReloadFirewall,
     /// The ruleset stays empty, so conntrack stops too.
@@ -32,14 +32,14 @@ pub enum Flush {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Device {
+pub(crate) enum Device {
     Tunnel,
     /// The device to which the routing lock leads.
     DeadEnd,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Marks {
+pub(crate) enum Marks {
     /// A shaper sets the whole fwmark in `postrouting`, and saves it in the connection.
     Shaper,
     /// Rules set both marks at the usual priority, which comes before Arctic's.
@@ -50,18 +50,18 @@ pub enum Marks {
     InConntrack,
 }
 
-pub struct Kernel<'a> {
+pub(crate) struct Kernel<'a> {
     pub gateway: &'a Host,
     /// The commands for `nft` that load the host's own firewall.
     pub firewall: String,
 }
 
 impl Kernel<'_> {
-    pub fn load_firewall(&self) -> Result<()> {
+    pub(crate) fn load_firewall(&self) -> Result<()> {
         self.nft(&format!("add table inet host\ndelete table inet host\n{}", self.firewall))
     }
 
-    pub fn cause(&self, damage: Damage) -> Result<()> {
+    pub(crate) fn cause(&self, damage: Damage) -> Result<()> {
         let in_both_families = |command: String| self.sh(&format!("ip -4 {command} && ip -6 {command}"));
         match damage {
             Damage::Flush(Flush::ReloadFirewall) => self.nft(&format!("flush ruleset\n{}", self.firewall)),
@@ -99,7 +99,7 @@ impl Kernel<'_> {
     }
 
     /// Undoes the part of a damage that is not Arctic's to repair.
-    pub fn end(&self, damage: Damage) -> Result<()> {
+    pub(crate) fn end(&self, damage: Damage) -> Result<()> {
         match damage {
             Damage::Flush(Flush::StopFirewall) => self.load_firewall(),
             Damage::Overwrite(_) => self.nft("delete table inet marks"),
@@ -108,14 +108,14 @@ impl Kernel<'_> {
     }
 
     /// Returns how many policy rules and routes Arctic has.
-    pub fn routing_entries(&self) -> Result<usize> {
+    pub(crate) fn routing_entries(&self) -> Result<usize> {
         let list = |family| format!("ip {family} -N -details rule; ip {family} -N route show table all");
         let listed = self.gateway.sh(&format!("set -e; {}; {}", list("-4"), list("-6")))?;
         Ok(listed.lines().filter(|line| line.contains(&format!("proto {PROTOCOL}"))).count())
     }
 
     /// Succeeds if both of Arctic's tables have the rules of a service.
-    pub fn check_tables(&self) -> Result<()> {
+    pub(crate) fn check_tables(&self) -> Result<()> {
         for table in TABLES {
             let rules = self.gateway.sh(&format!("nft list table inet {table}"))?;
             ensure!(rules.contains("svc_"), "the table {table} has no rule of a service");
@@ -124,7 +124,7 @@ impl Kernel<'_> {
     }
 
     /// Succeeds if the flowtable has both a TCP and a UDP flow in each address family.
-    pub fn check_offloading(&self) -> Result<()> {
+    pub(crate) fn check_offloading(&self) -> Result<()> {
         for family in ["ipv4", "ipv6"] {
             let flows = self.gateway.sh(&format!("conntrack -L -f {family}"))?;
             for protocol in ["tcp", "udp"] {

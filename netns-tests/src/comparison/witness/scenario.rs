@@ -12,7 +12,7 @@ const CAPTURE_TABLES: [u32; 2] = [610, 611];
 /// The routing tables of a fail-closed route's routing lock.
 const LOCK_TABLES: [u32; 3] = [613, 614, 619];
 
-pub struct Scenario {
+pub(crate) struct Scenario {
     pub services: Vec<Service>,
     /// True if the license allows no further service.
     pub is_at_license_limit: bool,
@@ -21,7 +21,7 @@ pub struct Scenario {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Disturbance {
+pub(crate) enum Disturbance {
     Damage(Damage, AgentState),
     /// The agent ends, and starts again.
     Outage(Exit),
@@ -31,7 +31,7 @@ pub enum Disturbance {
 
 /// What the gateway's agent does while another program damages its kernel state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AgentState {
+pub(crate) enum AgentState {
     Running,
     /// The agent gets no processor until all traffic has met the damage. A gap that usually lasts a millisecond then
     /// shows in every run.
@@ -40,13 +40,13 @@ pub enum AgentState {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub(crate) enum Exit {
     Kill,
     Stop,
 }
 
 impl Disturbance {
-    pub fn kind(self) -> &'static str {
+    pub(crate) fn kind(self) -> &'static str {
         match self {
             Disturbance::Damage(Damage::Flush(_), _) => "flushed rules",
             Disturbance::Damage(Damage::DeletePolicyRules { .. }, _) => "deleted policy rules",
@@ -65,7 +65,7 @@ impl Disturbance {
 }
 
 impl Scenario {
-    pub fn generate(seed: u64, settings: &Settings) -> Scenario {
+    pub(crate) fn generate(seed: u64, settings: &Settings) -> Scenario {
         let dice = &mut Dice::new(seed, Purpose::Scenario);
         let (guarded, ordinary) = (Role::Guarded, Role::Ordinary);
         let roles = &dice.pick(&[vec![guarded], vec![ordinary], vec![guarded, ordinary], vec![ordinary, guarded]]);
@@ -78,11 +78,11 @@ impl Scenario {
         }
     }
 
-    pub fn roles(&self) -> Vec<Role> {
+    pub(crate) fn roles(&self) -> Vec<Role> {
         self.services.iter().map(|service| service.role).collect()
     }
 
-    pub fn needs_spare_peer(&self) -> bool {
+    pub(crate) fn needs_spare_peer(&self) -> bool {
         self.disturbances.iter().any(|one| matches!(one, Disturbance::Change(_, change) if change.needs_spare_peer()))
     }
 }

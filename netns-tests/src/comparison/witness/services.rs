@@ -11,28 +11,28 @@ use crate::comparison::plan::*;
 use crate::deadline::{DEADLINE, poll};
 
 /// The peer on the stranger's host, which runs only if a change needs a second target.
-pub const SPARE_PEER: &str = "oslo";
+pub(crate) const SPARE_PEER: &str = "oslo";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub(crate) enum Role {
     /// The service fails closed.
     Guarded,
     Ordinary,
 }
 
 impl Role {
-    pub fn server(self) -> Address {
+    pub(crate) fn server(self) -> Address {
         if self == Role::Guarded { SERVER } else { PRINTER }
     }
 
     /// Returns the word that every payload of this service's traffic contains.
-    pub fn secret(self) -> &'static str {
+    pub(crate) fn secret(self) -> &'static str {
         if self == Role::Guarded { "guarded-secret" } else { "ordinary-secret" }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Destination {
+pub(crate) enum Destination {
     Server,
     Site,
     Default,
@@ -41,7 +41,7 @@ pub enum Destination {
 }
 
 #[derive(Debug, Clone)]
-pub struct Service {
+pub(crate) struct Service {
     pub role: Role,
     pub name: String,
     pub target: &'static str,
@@ -55,7 +55,7 @@ pub struct Service {
 
 /// Each change leaves the service's traffic covered, both before and after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// `services update` changes the name, the transport and the limit.
     Options,
     /// `services update` adds a fallback target.
@@ -69,7 +69,7 @@ pub enum Change {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Edit {
+pub(crate) enum Edit {
     Limit,
     Name,
     /// Compose replaces the routes.
@@ -81,14 +81,14 @@ pub enum Edit {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     Kept,
     RolledBack,
     Unconfirmed,
 }
 
 impl Change {
-    pub fn needs_spare_peer(self) -> bool {
+    pub(crate) fn needs_spare_peer(self) -> bool {
         matches!(self, Change::Fallback | Change::Compose(Edit::Target, _))
     }
 }
@@ -145,7 +145,7 @@ impl Service {
     }
 }
 
-pub struct Operator {
+pub(crate) struct Operator {
     pub cli: Cli,
     pub compose_file: PathBuf,
     pub has_spare_peer: bool,
@@ -154,7 +154,7 @@ pub struct Operator {
 
 impl Operator {
     /// Makes the cluster match `services`.
-    pub fn apply(&self, flags: &[&str]) -> Result<()> {
+    pub(crate) fn apply(&self, flags: &[&str]) -> Result<()> {
         let mut peers = vec![("london", GATEWAY_WAN), ("tokyo", FAR_WAN)];
         peers.extend(self.has_spare_peer.then_some((SPARE_PEER, STRANGER)));
         let peers: Vec<_> =
@@ -165,7 +165,7 @@ impl Operator {
         self.cli.ok(&[&["compose", "apply", file, "--prune", "--yes", "--wait"], flags].concat()).map(drop)
     }
 
-    pub fn change(&mut self, role: Role, change: Change) -> Result<()> {
+    pub(crate) fn change(&mut self, role: Role, change: Change) -> Result<()> {
         let before = self.services.clone();
         let service =
             self.services.iter_mut().find(|service| service.role == role).context("no service has the role")?;

@@ -16,7 +16,7 @@ use crate::comparison::plan::*;
 use crate::deadline::{DEADLINE, poll};
 
 /// There is one for TCP and one for UDP, in each address family, from a client and from the gateway.
-pub const STREAMS_PER_SERVICE: usize = 8;
+pub(crate) const STREAMS_PER_SERVICE: usize = 8;
 /// The pause between the turns of two streams while something happens to the gateway.
 const TURN_INTERVAL: Duration = Duration::from_millis(10);
 /// Meanwhile a stream begins a flow once in this many turns. This number and the next are odd, so that both kinds of
@@ -28,13 +28,13 @@ const STRAYS_MAX: usize = 4;
 
 /// Who has answered a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Path {
+pub(crate) enum Path {
     /// The provider, which also has the servers' addresses.
     Plain,
     Carried,
 }
 
-pub struct Traffic<'a> {
+pub(crate) struct Traffic<'a> {
     network: &'a Network,
     streams: Vec<Stream>,
 }
@@ -70,7 +70,7 @@ struct Flow {
 }
 
 impl<'a> Traffic<'a> {
-    pub fn new(network: &'a Network, roles: &[Role], settings: &Settings) -> Traffic<'a> {
+    pub(crate) fn new(network: &'a Network, roles: &[Role], settings: &Settings) -> Traffic<'a> {
         let mut streams = vec![];
         for from in [LAPTOP, GATEWAY_WAN] {
             for family in FAMILIES {
@@ -96,7 +96,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Gives each stream two turns, so that it uses both kinds of UDP socket.
-    pub fn volley(&mut self) -> Result<()> {
+    pub(crate) fn volley(&mut self) -> Result<()> {
         for _ in 0..2 {
             self.streams.iter_mut().try_for_each(|stream| stream.take_turn(self.network, 1))?;
         }
@@ -108,7 +108,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Keeps sending while `work` runs.
-    pub fn during<T: Send>(&mut self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn during<T: Send>(&mut self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         thread::scope(|scope| {
             let worker = scope.spawn(work);
             for index in (0..self.streams.len()).cycle().take_while(|_| !worker.is_finished()) {
@@ -121,19 +121,19 @@ impl<'a> Traffic<'a> {
     }
 
     /// Waits until each stream has had a response by this path on a flow that begins after this call.
-    pub fn wait_for_new_flows(&mut self, path: Path) -> Result<()> {
+    pub(crate) fn wait_for_new_flows(&mut self, path: Path) -> Result<()> {
         self.wait(path, "new", |stream| stream.new_response)
     }
 
     /// Waits until each stream has an open flow that is carried. A flow that has failed is replaced.
-    pub fn wait_for_open_flows(&mut self) -> Result<()> {
+    pub(crate) fn wait_for_open_flows(&mut self) -> Result<()> {
         self.wait(Path::Carried, "open", |stream| stream.open_response)?;
         self.streams.iter_mut().for_each(|stream| stream.new.clear());
         Ok(())
     }
 
     /// Stops expecting responses on the gateway's own open connections. They go on sending, and must not leak.
-    pub fn give_up_own_connections(&mut self) {
+    pub(crate) fn give_up_own_connections(&mut self) {
         for stream in self.streams.iter_mut().filter(|stream| stream.is_tcp && stream.from == GATEWAY_WAN) {
             if let Some(flow) = stream.open.take() {
                 stream.keep_as_stray(flow);

@@ -46,7 +46,7 @@ struct Trial<'a> {
     step: String,
 }
 
-pub fn run(
+pub(crate) fn run(
     seed: u64,
     configuration: &Configuration,
     scenario: &Scenario,

@@ -30,7 +30,7 @@ pub(super) struct HyStart {
 
 impl HyStart {
     /// Returns whether slow start ends, because the acknowledgements fill half of the RTT or a whole round is late.
-    pub fn on_ack(&mut self, now: u64, sample: Sample) -> bool {
+    pub(crate) fn on_ack(&mut self, now: u64, sample: Sample) -> bool {
         if sample.acked >= self.end {
             let end = sample.next_to_send;
             *self = Self { end, began_ns: now, train_ends_ns: now, lowest_rtt_ns: u64::MAX, samples: 0 };

@@ -71,7 +71,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    pub fn new(mix: Mix, now: u64, rtt: Duration, seed: u64) -> Self {
+    pub(crate) fn new(mix: Mix, now: u64, rtt: Duration, seed: u64) -> Self {
         // The site asks first, and repeats its request in case it is lost.
         let start_ns = now + rtt.as_nanos() as u64;
         Self {
@@ -90,12 +90,12 @@ impl Program {
         }
     }
 
-    pub fn downloaded_bytes(&self) -> usize {
+    pub(crate) fn downloaded_bytes(&self) -> usize {
         self.transfer.as_ref().map_or(0, |transfer| transfer.delivered * transfer.download.bytes)
     }
 
     /// Returns the time from the request until a download of a fixed size was acknowledged.
-    pub fn download_time(&self) -> Option<Duration> {
+    pub(crate) fn download_time(&self) -> Option<Duration> {
         Some(Duration::from_nanos(self.transfer.as_ref()?.finished_ns? - self.requested_ns))
     }
 
@@ -111,7 +111,7 @@ impl Program {
         self.mix.has_call.then(|| self.start_ns + self.spoken[side] * Call::VOICE.interval.as_nanos() as u64)
     }
 
-    pub fn due_ns(&self, side: usize) -> Option<u64> {
+    pub(crate) fn due_ns(&self, side: usize) -> Option<u64> {
         let transfer = self.transfer.as_ref().and_then(|transfer| transfer.due_ns(side == HUB));
         let waiting = (!self.outboxes[side].is_empty()).then_some(0);
         [transfer, waiting, self.media_ns(side), self.speech_ns(side)].into_iter().flatten().min()
@@ -137,7 +137,7 @@ impl Program {
     }
 
     /// Returns the IP packets that an end sends now.
-    pub fn poll(&mut self, now: u64, side: usize) -> Vec<Vec<u8>> {
+    pub(crate) fn poll(&mut self, now: u64, side: usize) -> Vec<Vec<u8>> {
         while let Some(at) = self.speech_ns(side).filter(|at| *at <= now) {
             self.spoken[side] += 1;
             match side {
@@ -173,7 +173,7 @@ impl Program {
     /// # Panics
     ///
     /// Panics if the packet has arrived before.
-    pub fn on_packet(&mut self, now: u64, packet: &[u8]) {
+    pub(crate) fn on_packet(&mut self, now: u64, packet: &[u8]) {
         let index = u64::from_be_bytes(*packet[NUMBER_AT..].first_chunk().expect("a packet has a number"));
         match (self.messages[index as usize].take().expect("no packet arrives twice"), &mut self.transfer) {
             (Message::Timed(index), _) => self.timed[index].delay_ns = Some(now - self.timed[index].sent_ns),

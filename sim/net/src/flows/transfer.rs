@@ -71,7 +71,7 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
-    pub fn new(download: Download, now: u64, rtt: Duration, seed: u64) -> Self {
+    pub(crate) fn new(download: Download, now: u64, rtt: Duration, seed: u64) -> Self {
         let (start_ns, rtt_ns) = (now + download.start.as_nanos() as u64, rtt.as_nanos() as u64);
         Self {
             download,
@@ -115,11 +115,11 @@ impl Transfer {
             .then(|| self.active_ns + ((2 * self.rtt_ns + ACK_DELAY_NS) << self.timeouts.min(4)))
     }
 
-    pub fn due_ns(&self, is_sender: bool) -> Option<u64> {
+    pub(crate) fn due_ns(&self, is_sender: bool) -> Option<u64> {
         if is_sender { self.send_ns().into_iter().chain(self.probe_ns()).min() } else { self.ack_due_ns }
     }
 
-    pub fn poll(&mut self, now: u64, is_sender: bool, out: &mut Outbox) {
+    pub(crate) fn poll(&mut self, now: u64, is_sender: bool, out: &mut Outbox) {
         if !is_sender {
             if self.ack_due_ns.take_if(|due| *due <= now).is_some() {
                 self.acknowledge(out);
@@ -157,7 +157,7 @@ impl Transfer {
         out.push((Message::Ack(self.reported), bytes));
     }
 
-    pub fn on_data(&mut self, now: u64, number: usize, out: &mut Outbox) {
+    pub(crate) fn on_data(&mut self, now: u64, number: usize, out: &mut Outbox) {
         let is_next = self.arrived.last().is_none_or(|last| number == last + 1);
         self.arrived.push(number);
         self.ack_due_ns.get_or_insert(now + ACK_DELAY_NS);
@@ -175,7 +175,7 @@ impl Transfer {
     }
 
     /// Handles an acknowledgement of the first `count` packets that arrived.
-    pub fn on_ack(&mut self, now: u64, count: usize) {
+    pub(crate) fn on_ack(&mut self, now: u64, count: usize) {
         let is_window_used = 2 * self.in_flight.len() >= self.cubic.window as usize;
         let mut largest = None;
         for index in self.known..count {

@@ -21,10 +21,10 @@ use arctic_transport::{
 };
 use std::{sync::LazyLock, time::Duration};
 
-pub const SITE: usize = 0;
-pub const HUB: usize = 1;
+pub(crate) const SITE: usize = 0;
+pub(crate) const HUB: usize = 1;
 /// The share of a full packet that is payload with TCP, which is the best that a rival can do.
-pub const TCP_PAYLOAD: f64 = 1448.0 / 1500.0;
+pub(crate) const TCP_PAYLOAD: f64 = 1448.0 / 1500.0;
 const REQUEST_BYTES: usize = 100;
 const ECHO_EVERY_NS: u64 = 100_000_000;
 
@@ -35,7 +35,7 @@ static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 #[derive(Clone, Copy, Default, PartialEq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Short requests that the other end returns.
     #[default]
     Echo,
@@ -50,7 +50,7 @@ pub enum Kind {
 }
 
 #[derive(Default)]
-pub struct Stream {
+pub(crate) struct Stream {
     pub kind: Kind,
     pub opener: usize,
     pub class: TrafficClass,
@@ -66,11 +66,11 @@ pub struct Stream {
 }
 
 impl Stream {
-    pub fn new(opener: usize, kind: Kind) -> Self {
+    pub(crate) fn new(opener: usize, kind: Kind) -> Self {
         Self { opener, kind, ..Self::default() }
     }
 
-    pub fn endless(opener: usize, sender: usize) -> Self {
+    pub(crate) fn endless(opener: usize, sender: usize) -> Self {
         Self::new(opener, Kind::Bulk { sender, size: usize::MAX })
     }
 
@@ -130,7 +130,7 @@ impl Stream {
 
 /// The traffic between the site and one hub.
 #[derive(Default)]
-pub struct Load {
+pub(crate) struct Load {
     pub streams: Vec<Stream>,
     pub flows: Vec<DatagramFlow>,
     /// A flow that takes the place of `flows`.
@@ -187,11 +187,11 @@ impl Application for Vec<Load> {
 }
 
 /// A site and its hubs.
-pub type Star = World<Vec<Load>>;
+pub(crate) type Star = World<Vec<Load>>;
 
 impl Star {
     /// Each hub has the links `hub`, or else a perfect one. A site with several uplinks is behind a NAT on each.
-    pub fn star(site: &[(Link, UplinkRole)], hub: &[Link], hubs: usize, seed: u64) -> Star {
+    pub(crate) fn star(site: &[(Link, UplinkRole)], hub: &[Link], hubs: usize, seed: u64) -> Star {
         let nat = if site.len() > 1 { Nat::Firewalled } else { Nat::None };
         let own = (seed..).zip(site).map(|(seed, (link, role))| {
             Line::over(nat, *role, [Path::new(link.up, !seed), Path::new(link.down, seed)])
@@ -215,7 +215,7 @@ impl Star {
     }
 
     /// Lets the site open its session with a hub, of which it knows the first address.
-    pub fn dial(&mut self, hub: usize) {
+    pub(crate) fn dial(&mut self, hub: usize) {
         let (now, address) = (self.now, (self.hosts[hub].lines[0].public, PORT).into());
         self.peer(SITE, hub).set_addresses(now, vec![address]);
         self.peer(SITE, hub).set_wanted(now, true);
@@ -223,13 +223,13 @@ impl Star {
     }
 
     /// Tells a hub the site's address, so that a hub behind NAT can open the session.
-    pub fn dial_site(&mut self, hub: usize) {
+    pub(crate) fn dial_site(&mut self, hub: usize) {
         let (now, address) = (self.now, (self.hosts[SITE].lines[0].public, PORT).into());
         self.peer(hub, SITE).set_addresses(now, vec![address]);
     }
 
     /// Dials all hubs, and runs until the sessions are established.
-    pub fn connect(&mut self) {
+    pub(crate) fn connect(&mut self) {
         (1..self.hosts.len()).for_each(|hub| self.dial(hub));
         while self.hosts.iter_mut().any(|host| host.peers().any(|(_, peer)| peer.current().is_none())) {
             assert!(self.now < Mono::from_ms(60_000), "no session after a minute");
@@ -237,18 +237,18 @@ impl Star {
         }
     }
 
-    pub fn open(&mut self, hub: usize, stream: Stream) {
+    pub(crate) fn open(&mut self, hub: usize, stream: Stream) {
         self.wake([SITE, hub][stream.opener], [hub, SITE][stream.opener]);
         self.application[hub - 1].streams.push(stream);
     }
 
-    pub fn session(&mut self, host: usize, other: usize) -> &mut Multiplexer {
+    pub(crate) fn session(&mut self, host: usize, other: usize) -> &mut Multiplexer {
         let peer = self.peer(host, other);
         peer.current().and_then(|handle| peer.multiplexer(handle)).expect("the session is established")
     }
 
     /// Returns the direction of the site's first link that leads to the site.
-    pub fn down(&mut self) -> &mut Path {
+    pub(crate) fn down(&mut self) -> &mut Path {
         self.hosts[SITE].lines[0].path(true)
     }
 }

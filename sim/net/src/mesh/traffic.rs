@@ -28,7 +28,7 @@ struct Opened {
 }
 
 #[derive(Default)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     opened: BTreeMap<(Handle, StreamId), Opened>,
     ticks: u64,
     tick_at: Mono,
@@ -45,7 +45,7 @@ pub struct Traffic {
 }
 
 #[derive(Default)]
-pub struct Sites {
+pub(crate) struct Sites {
     pub is_idle: bool,
     /// The traffic of each site's processes, by their numbers.
     pub traffic: [BTreeMap<usize, Traffic>; 2],
@@ -140,7 +140,7 @@ impl Traffic {
     }
 
     /// Names a kind of traffic of which nothing has arrived that was sent after a time.
-    pub fn stalled_since(&self, since: Mono, drains: bool) -> Option<&'static str> {
+    pub(crate) fn stalled_since(&self, since: Mono, drains: bool) -> Option<&'static str> {
         let stream = self.opened.values().any(|stream| !stream.is_call && stream.echoed_up_to < since);
         let kinds = [
             (!drains && self.datagram < since, "datagrams"),

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 const WINDOW_BYTES: usize = 200_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// Both ends learn that the connection has failed.
     Reset,
     /// One end learns that, and the other hears nothing more.
@@ -21,7 +21,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 5] = [Self::Reset, Self::ResetAtOneEnd, Self::Silence, Self::SilenceAtOneEnd, Self::Pause];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Reset, Self::ResetAtOneEnd, Self::Silence, Self::SilenceAtOneEnd, Self::Pause];
 }
 
 /// The direction towards one end.
@@ -34,34 +35,34 @@ struct Pipe {
     is_reset: bool,
 }
 
-pub struct Connection {
+pub(crate) struct Connection {
     delay: Duration,
     /// The direction towards each host.
     pipes: [Pipe; 2],
 }
 
 /// The connection has failed, or the other end has closed it.
-pub struct Ended;
+pub(crate) struct Ended;
 
 impl Connection {
-    pub fn new(delay: Duration) -> Self {
+    pub(crate) fn new(delay: Duration) -> Self {
         Self { delay, pipes: Default::default() }
     }
 
-    pub fn has_room(&self, from: usize) -> bool {
+    pub(crate) fn has_room(&self, from: usize) -> bool {
         self.pipes[1 - from].pieces.iter().map(|(_, piece)| piece.len()).sum::<usize>() < WINDOW_BYTES
     }
 
-    pub fn write(&mut self, now: Mono, from: usize, bytes: &[u8]) {
+    pub(crate) fn write(&mut self, now: Mono, from: usize, bytes: &[u8]) {
         self.pipes[1 - from].pieces.push_back((now + self.delay, bytes.to_vec()));
     }
 
-    pub fn close(&mut self, now: Mono, from: usize) {
+    pub(crate) fn close(&mut self, now: Mono, from: usize) {
         self.write(now, from, &[]);
     }
 
     /// Returns at most `max` bytes that have arrived at a host.
-    pub fn read(&mut self, now: Mono, at: usize, max: usize) -> Result<Vec<u8>, Ended> {
+    pub(crate) fn read(&mut self, now: Mono, at: usize, max: usize) -> Result<Vec<u8>, Ended> {
         let pipe = &mut self.pipes[at];
         if pipe.is_reset {
             return Err(Ended);
@@ -82,7 +83,7 @@ impl Connection {
         Ok(bytes)
     }
 
-    pub fn disturb(&mut self, now: Mono, fault: Fault, rng: &mut Rng) {
+    pub(crate) fn disturb(&mut self, now: Mono, fault: Fault, rng: &mut Rng) {
         let one_end = rng.below(2) as usize;
         for (end, pipe) in self.pipes.iter_mut().enumerate() {
             match fault {

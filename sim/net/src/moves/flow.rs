@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// What both ends of a flow do. Each array has an entry for each host.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub ticket: u64,
     lengths: [u64; 2],
     /// The most bytes that are written at one tick.
@@ -20,7 +20,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn draw(ticket: u64, rng: &mut Rng) -> Self {
+    pub(crate) fn draw(ticket: u64, rng: &mut Rng) -> Self {
         let lengths = [(); 2].map(|()| pick(rng, &[0, 2000, 300_000, 1_000_000])).map(|most| rng.below(most + 1));
         let paces = [(); 2].map(|()| pick(rng, &[1500, 4000, 100_000]));
         Self { ticket, lengths, paces, aborter: pick(rng, &[None, None, None, Some(0), Some(1)]) }
@@ -38,14 +38,14 @@ impl Plan {
 
 /// How a flow has ended for one program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     Closed,
     /// It has aborted the flow, or has read all data up to the other program's abort.
     Aborted,
     Reset,
 }
 
-pub struct Program {
+pub(crate) struct Program {
     pub plan: Plan,
     host: usize,
     written: u64,
@@ -55,12 +55,12 @@ pub struct Program {
 }
 
 impl Program {
-    pub fn new(plan: Plan, host: usize) -> Self {
+    pub(crate) fn new(plan: Plan, host: usize) -> Self {
         Self { plan, host, written: 0, has_ended: false, read: 0, reads_from: Mono::default() }
     }
 
     /// Returns how the flow has ended, once the program is done with its stream.
-    pub fn tick(&mut self, now: Mono, session: &mut Multiplexer, id: StreamId, rng: &mut Rng) -> Option<Ending> {
+    pub(crate) fn tick(&mut self, now: Mono, session: &mut Multiplexer, id: StreamId, rng: &mut Rng) -> Option<Ending> {
         self.write(session, id);
         if rng.below(1500) == 0 {
             self.reads_from = now + Duration::from_millis(rng.below(8000));

@@ -16,19 +16,19 @@ use arctic_transport::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-pub const SOURCE: usize = 0;
-pub const TARGET: usize = 1;
+pub(crate) const SOURCE: usize = 0;
+pub(crate) const TARGET: usize = 1;
 const TICK: Duration = Duration::from_millis(10);
 /// The number of flows that the source peer's newest process keeps open.
 const FLOWS: usize = 4;
 /// The first bytes of a stream and of a connection are a ticket.
 const HEADER_BYTES: usize = 8;
 
-pub const MOVED: &str = "moves";
-pub const RETURNED_WITH_DATA: &str = "returns with unacknowledged data";
-pub const STALLED: &str = "stalled subflows";
-pub const CLOSED: &str = "closes of moved flows";
-pub const ABORTED: &str = "aborts of moved flows";
+pub(crate) const MOVED: &str = "moves";
+pub(crate) const RETURNED_WITH_DATA: &str = "returns with unacknowledged data";
+pub(crate) const STALLED: &str = "stalled subflows";
+pub(crate) const CLOSED: &str = "closes of moved flows";
+pub(crate) const ABORTED: &str = "aborts of moved flows";
 
 /// One end of a TCP connection.
 enum Socket {
@@ -56,7 +56,7 @@ struct Flow {
     has_moved: bool,
 }
 
-pub struct Sites {
+pub(crate) struct Sites {
     pub opens_flows: bool,
     pub carries_tcp: bool,
     pub history: Vec<String>,
@@ -77,12 +77,12 @@ fn number_of(instance: Instance) -> usize {
 }
 
 impl Sites {
-    pub fn new(rng: Rng, delay: Duration) -> Self {
+    pub(crate) fn new(rng: Rng, delay: Duration) -> Self {
         let (history, counts, now, processes, flows, connections) = Default::default();
         Self { opens_flows: false, carries_tcp: true, history, counts, rng, now, delay, processes, flows, connections }
     }
 
-    pub fn on_start(&mut self, host: usize, number: usize, is_reload: bool) {
+    pub(crate) fn on_start(&mut self, host: usize, number: usize, is_reload: bool) {
         for (_, crashed) in self.processes.extract_if(.., |_, process| process.host == host && !is_reload) {
             for connection in crashed.sockets.into_keys() {
                 // The kernel resets the connections of a killed process, but not those of a host that loses power.
@@ -94,7 +94,7 @@ impl Sites {
     }
 
     /// Lets a fault hit each connection with the given probability.
-    pub fn disturb(&mut self, fault: Fault, percent: u64) {
+    pub(crate) fn disturb(&mut self, fault: Fault, percent: u64) {
         for connection in &mut self.connections {
             if self.rng.below(100) < percent {
                 connection.disturb(self.now, fault, &mut self.rng);
@@ -103,7 +103,7 @@ impl Sites {
     }
 
     /// Names a flow or a connection that should have ended. A session with a crashed process may wait as in an outage.
-    pub fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         self.processes.iter().find_map(|(number, process)| {
             let mut tickets = process.streams.values().flatten().map(|program| program.plan.ticket);
             let flow = tickets.find(|ticket| !self.has_crashed(*ticket)).map(|ticket| format!("flow {ticket}"));

@@ -28,24 +28,24 @@ pub(crate) struct Shares {
 
 impl Site {
     /// Returns an idle site that has this many equal lines.
-    pub fn new(office: &SharedLine, lines: usize, seed: u64) -> Site {
+    pub(crate) fn new(office: &SharedLine, lines: usize, seed: u64) -> Site {
         let lines = vec![(office.line.clone(), UplinkRole::Primary); lines];
         let mut world = Star::star(&lines, std::slice::from_ref(&office.haul), 1, seed);
         world.connect();
         Site { office: office.clone(), world, local_traffic: |_| 0.0 }
     }
 
-    pub fn start_transfer(&mut self) {
+    pub(crate) fn start_transfer(&mut self) {
         let mut stream = Stream::endless(SITE, if self.office.is_download { HUB } else { SITE });
         stream.class = self.office.class;
         self.world.open(HUB, stream);
     }
 
-    pub fn start_neighbour(&mut self, line: usize) {
+    pub(crate) fn start_neighbour(&mut self, line: usize) {
         self.connect(line, self.office.is_download, u64::MAX);
     }
 
-    pub fn stop_neighbours(&mut self) {
+    pub(crate) fn stop_neighbours(&mut self) {
         self.world.take_rivals();
     }
 
@@ -55,7 +55,7 @@ impl Site {
     }
 
     /// Loads a page every second. Returns the median time of a page, and Arctic's share meanwhile.
-    pub fn load_pages(&mut self, pages: usize) -> (Duration, f64) {
+    pub(crate) fn load_pages(&mut self, pages: usize) -> (Duration, f64) {
         let mut starts = vec![];
         let mut share = 0.0;
         for _ in 0..pages {
@@ -75,7 +75,7 @@ impl Site {
         (times[pages / 2], share)
     }
 
-    pub fn run(&mut self, seconds: u64) -> Shares {
+    pub(crate) fn run(&mut self, seconds: u64) -> Shares {
         let before = self.totals();
         let end = self.world.now + Duration::from_secs(seconds);
         while self.world.now < end {

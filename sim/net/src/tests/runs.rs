@@ -40,18 +40,18 @@ pub(super) fn at_most(bound: f64) -> Goal {
 }
 
 impl Goal {
-    pub fn in_percent(self, percent: usize) -> Goal {
+    pub(crate) fn in_percent(self, percent: usize) -> Goal {
         Goal { percent, ..self }
     }
 
     /// For a fault that only some seeds provoke, and that a lower percentile would overlook.
-    pub fn in_every_run(self) -> Goal {
+    pub(crate) fn in_every_run(self) -> Goal {
         self.in_percent(100)
     }
 
     /// States that Arctic misses this goal, and only guards the measured percentile against regression. docs/benchmarks.md must
     /// list the goal as missed.
-    pub fn missed_with(self, measured: f64) -> Goal {
+    pub(crate) fn missed_with(self, measured: f64) -> Goal {
         Goal { guard: Some(measured), ..self }
     }
 }
@@ -66,13 +66,13 @@ impl Side {
 }
 
 impl<T> Runs<T> {
-    pub fn of(case: impl Display, seeds: RangeInclusive<u64>, mut run: impl FnMut(u64) -> T) -> Runs<T> {
+    pub(crate) fn of(case: impl Display, seeds: RangeInclusive<u64>, mut run: impl FnMut(u64) -> T) -> Runs<T> {
         Runs { case: case.to_string(), outcomes: seeds.map(|seed| (seed, run(seed))).collect() }
     }
 
     /// Asserts the goal's percentile of a figure, by the nearest rank. It also prints the result, which `--nocapture` shows.
     #[track_caller]
-    pub fn assert_percentile(&self, name: &str, goal: Goal, figure: impl Fn(&T) -> f64) {
+    pub(crate) fn assert_percentile(&self, name: &str, goal: Goal, figure: impl Fn(&T) -> f64) {
         let Goal { side, bound, percent, guard } = goal;
         let mut best_first = Vec::from_iter(self.outcomes.iter().map(|(seed, outcome)| (*seed, figure(outcome))));
         assert!(best_first.iter().all(|(_, figure)| !figure.is_nan()), "{}: {name}: {best_first:?}", self.case);

@@ -14,7 +14,7 @@ const STRANGER: usize = 200;
 /// A datagram with its receiver and the path on which it arrives.
 type Arrival = (usize, Path, Vec<u8>);
 
-pub struct Attacker {
+pub(crate) struct Attacker {
     /// The share of the datagrams that are forged, and of those that are copied and come with replays of earlier ones.
     pub forges: f64,
     pub copies: f64,
@@ -24,7 +24,7 @@ pub struct Attacker {
 }
 
 impl Attacker {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { forges: 0.0, copies: 0.0, recorded: Default::default(), random: SplitMix(seed) }
     }
 

@@ -5,9 +5,9 @@ mod network;
 mod timing;
 mod witness;
 
-pub use attacker::Attacker;
-pub use network::Rival;
-pub use timing::{Queue, TIMER_NS, Timing, mono, ns};
+pub(crate) use attacker::Attacker;
+pub(crate) use network::Rival;
+pub(crate) use timing::{Queue, TIMER_NS, Timing, mono, ns};
 
 use crate::line::Line;
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SigningKey, Uplink, UplinkRole};
@@ -23,14 +23,14 @@ use std::{
 };
 use witness::Witness;
 
-pub const PORT: u16 = 51840;
+pub(crate) const PORT: u16 = 51840;
 const HOSTS_MAX: usize = 256;
 /// The application refills its send buffers after this many packets.
 const SEND_BATCH: usize = 64;
 
 /// One end of a session: what a process of `host` has for the host `other`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct End {
+pub(crate) struct End {
     pub host: usize,
     /// The number of processes that started earlier, on any host.
     pub process: usize,
@@ -38,7 +38,7 @@ pub struct End {
 }
 
 /// The programs that use the sessions.
-pub trait Application {
+pub(crate) trait Application {
     /// Reads and writes whatever it can.
     fn serve(&mut self, now: Mono, end: End, peer: &mut Peer);
     fn on_event(&mut self, now: Mono, end: End, peer: &mut Peer, event: &Event);
@@ -54,7 +54,7 @@ struct Process {
 }
 
 #[derive(Default)]
-pub struct Host {
+pub(crate) struct Host {
     pub lines: Vec<Line>,
     /// The newest process comes last, and the others drain.
     processes: Vec<Process>,
@@ -72,7 +72,7 @@ struct Task {
     due_ns: u64,
 }
 
-pub struct World<A> {
+pub(crate) struct World<A> {
     pub now: Mono,
     pub hosts: Vec<Host>,
     pub application: A,
@@ -86,11 +86,11 @@ pub struct World<A> {
     started: usize,
 }
 
-pub fn rng(seed: u64) -> Rng {
+pub(crate) fn rng(seed: u64) -> Rng {
     Rng::from_seed(std::array::from_fn(|at| seed.to_be_bytes()[at % 8]))
 }
 
-pub fn id(host: usize) -> PeerId {
+pub(crate) fn id(host: usize) -> PeerId {
     PeerId::from_bytes([host as u8; 16])
 }
 
@@ -122,17 +122,17 @@ fn new_peer(now: Mono, identity: Arc<Identity>, process: usize, other: usize, rn
 }
 
 impl Host {
-    pub fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &Identity {
         &self.processes.last().expect("the host runs").identity
     }
 
     /// Returns what all processes have for each other host.
-    pub fn peers(&mut self) -> impl Iterator<Item = (&usize, &mut Box<Peer>)> {
+    pub(crate) fn peers(&mut self) -> impl Iterator<Item = (&usize, &mut Box<Peer>)> {
         self.processes.iter_mut().flat_map(|process| &mut process.peers)
     }
 
     /// A host names its uplinks if it has several. With `has_meters`, those that are not primary are metered.
-    pub fn uplinks(&self, has_meters: bool) -> HostUplinks {
+    pub(crate) fn uplinks(&self, has_meters: bool) -> HostUplinks {
         let named = (0..).zip(&self.lines).filter(|_| self.lines.len() > 1).map(|(slot, line)| {
             let (role, addresses) = (line.role, vec![line.address()]);
             let is_metered = has_meters && role != UplinkRole::Primary;
@@ -144,7 +144,12 @@ impl Host {
 
 impl<A: Application> World<A> {
     /// Returns hosts with these lines and without processes. The two hosts of each pair trust each other.
-    pub fn new(rng: Rng, lines: Vec<Vec<Line>>, pairs: impl Iterator<Item = [usize; 2]>, application: A) -> Self {
+    pub(crate) fn new(
+        rng: Rng,
+        lines: Vec<Vec<Line>>,
+        pairs: impl Iterator<Item = [usize; 2]>,
+        application: A,
+    ) -> Self {
         let hosts = lines.into_iter().map(|lines| Host { lines, ..Host::default() }).collect();
         let (now, history, witness, attacker, network, tasks, started) = Default::default();
         let mut world = Self { now, hosts, application, rng, history, witness, attacker, network, tasks, started };
@@ -156,12 +161,12 @@ impl<A: Application> World<A> {
         world
     }
 
-    pub fn note(&mut self, text: impl std::fmt::Display) {
+    pub(crate) fn note(&mut self, text: impl std::fmt::Display) {
         self.history.push(format!("{:8.3} {text}", self.now.since_start().as_secs_f64()));
     }
 
     /// Starts a new process, and returns its number. A reload lets the earlier ones drain, and a restart kills them.
-    pub fn spawn(&mut self, host: usize, is_reload: bool) -> usize {
+    pub(crate) fn spawn(&mut self, host: usize, is_reload: bool) -> usize {
         let (number, identity, mut peers) = (self.started, identity(host, self.started), BTreeMap::new());
         let Host { processes: earlier, tasks, .. } = &mut self.hosts[host];
         for &other in tasks.keys() {
@@ -184,28 +189,28 @@ impl<A: Application> World<A> {
     }
 
     /// Hides a host's other sessions from the one with `other`, as if another host behind the same lines had it.
-    pub fn separate(&mut self, host: usize, other: usize) {
+    pub(crate) fn separate(&mut self, host: usize, other: usize) {
         let Process { number, peers, .. } = self.hosts[host].processes.last_mut().expect("the host runs");
         peers.insert(other, new_peer(self.now, identity(host, *number), *number, other, self.rng.fork()));
     }
 
     /// Returns what a host's newest process has for another host.
-    pub fn peer(&mut self, host: usize, other: usize) -> &mut Peer {
+    pub(crate) fn peer(&mut self, host: usize, other: usize) -> &mut Peer {
         let newest = self.hosts[host].processes.last_mut();
         newest.and_then(|process| process.peers.get_mut(&other)).expect("the hosts trust each other")
     }
 
-    pub fn timing(&mut self, host: usize, other: usize) -> &mut Timing {
+    pub(crate) fn timing(&mut self, host: usize, other: usize) -> &mut Timing {
         &mut self.tasks[self.hosts[host].tasks[&other]].timing
     }
 
     /// Lets a host attend to another at once.
-    pub fn wake(&mut self, host: usize, other: usize) {
+    pub(crate) fn wake(&mut self, host: usize, other: usize) {
         self.tasks[self.hosts[host].tasks[&other]].due_ns = 0;
     }
 
     /// Advances the virtual time. It panics if an invariant of the witness or of the application is violated.
-    pub fn run_for(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let (mut now, end, mut passes) = (ns(self.now), ns(self.now + time), 0);
         (0..self.tasks.len()).for_each(|task| self.schedule(task));
         while now < end {
@@ -295,7 +300,7 @@ impl<A: Application> World<A> {
     }
 
     /// Hands a datagram to the newest process that accepts it.
-    pub fn receive(&mut self, host: usize, path: Path, datagram: &[u8]) {
+    pub(crate) fn receive(&mut self, host: usize, path: Path, datagram: &[u8]) {
         for Process { number, responder, peers, .. } in self.hosts[host].processes.iter_mut().rev() {
             let (other, handled) = match addressee(datagram) {
                 Some(Addressee::Responder) => {

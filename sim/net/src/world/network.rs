@@ -21,7 +21,7 @@ use std::{
 const PORTAL_DELAY: Duration = Duration::from_millis(20);
 
 /// A TCP flow that does not pass through Arctic.
-pub enum Rival {
+pub(crate) enum Rival {
     Cubic(Cubic),
     Bbr(Box<Bbr>),
     /// This one names its own line and direction.
@@ -46,33 +46,33 @@ pub(super) struct Network {
 }
 
 impl Network {
-    pub fn due_ns(&self) -> u64 {
+    pub(crate) fn due_ns(&self) -> u64 {
         self.rivals.iter().fold(self.flights.due_ns().unwrap_or(u64::MAX), |next, (due, ..)| next.min(*due))
     }
 }
 
 impl<A: Application> World<A> {
     /// Gives a line a new public address.
-    pub fn change_address(&mut self, host: usize, line: usize) {
+    pub(crate) fn change_address(&mut self, host: usize, line: usize) {
         self.hosts[host].lines[line].public = [198, 18, (10 * host + line) as u8, self.rng.bytes::<1>()[0]].into();
     }
 
-    pub fn change_addresses(&mut self, host: usize) {
+    pub(crate) fn change_addresses(&mut self, host: usize) {
         (0..self.hosts[host].lines.len()).for_each(|line| self.change_address(host, line));
     }
 
     /// Starts a flow on a host's first line, in the direction towards host 0.
-    pub fn add_rival(&mut self, host: usize, rival: Rival) {
+    pub(crate) fn add_rival(&mut self, host: usize, rival: Rival) {
         self.network.rivals.push((0, host, rival));
     }
 
     /// Ends all rivals, and returns them in the order of their start.
-    pub fn take_rivals(&mut self) -> Vec<Rival> {
+    pub(crate) fn take_rivals(&mut self) -> Vec<Rival> {
         self.network.rivals.drain(..).map(|(.., rival)| rival).collect()
     }
 
     /// Returns the bytes that each rival has delivered.
-    pub fn rival_bytes(&self) -> impl Iterator<Item = f64> {
+    pub(crate) fn rival_bytes(&self) -> impl Iterator<Item = f64> {
         self.network.rivals.iter().map(|(.., rival)| match rival {
             Rival::Cubic(cubic) => cubic.delivered_bytes as f64,
             Rival::Bbr(bbr) => bbr.delivered_bytes() as f64,

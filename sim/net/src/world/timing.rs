@@ -5,19 +5,19 @@ use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
 /// The resolution of the agent's timers.
-pub const TIMER_NS: u64 = 1_000_000;
+pub(crate) const TIMER_NS: u64 = 1_000_000;
 /// The datagrams that arrive within this time are read in one batch.
 pub(super) const BATCH_NS: u64 = 250_000;
 
-pub fn mono(ns: u64) -> Mono {
+pub(crate) fn mono(ns: u64) -> Mono {
     Mono::from_duration(Duration::from_nanos(ns))
 }
 
-pub fn ns(time: Mono) -> u64 {
+pub(crate) fn ns(time: Mono) -> u64 {
     time.since_start().as_nanos() as u64
 }
 
-pub struct Timing {
+pub(crate) struct Timing {
     /// The offset of the timer's ticks, or `None` if it is exact. Hosts that ticked together would always reach a queue
     /// in the same order.
     pub phase_ns: Option<u64>,
@@ -32,7 +32,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    pub fn exact() -> Self {
+    pub(crate) fn exact() -> Self {
         Self {
             phase_ns: None,
             stalls: None,
@@ -44,13 +44,13 @@ impl Timing {
     }
 
     /// Returns the coarse timers and the short stalls of a real host.
-    pub fn real(phase_ns: u64, seed: u64) -> Self {
+    pub(crate) fn real(phase_ns: u64, seed: u64) -> Self {
         let stalls = Some([3, 100].map(Duration::from_millis));
         Self { phase_ns: Some(phase_ns), stalls, random: SplitMix(seed), ..Self::exact() }
     }
 
     /// Makes the host a gateway that is paused for `length` after running for about `between`.
-    pub fn pause(&mut self, length: Duration, between: Duration) {
+    pub(crate) fn pause(&mut self, length: Duration, between: Duration) {
         (self.stalls, self.is_gateway) = (Some([length, between]), true);
     }
 
@@ -79,7 +79,7 @@ impl Timing {
 }
 
 /// Items in the order of their times. Most are added in that order, which makes this quicker than a heap.
-pub struct Queue<T>(VecDeque<(u64, T)>);
+pub(crate) struct Queue<T>(VecDeque<(u64, T)>);
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
@@ -88,18 +88,18 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    pub fn push(&mut self, due: u64, item: T) {
+    pub(crate) fn push(&mut self, due: u64, item: T) {
         match self.0.back() {
             Some((last, _)) if *last > due => self.0.insert(self.0.partition_point(|(at, _)| *at <= due), (due, item)),
             _ => self.0.push_back((due, item)),
         }
     }
 
-    pub fn due_ns(&self) -> Option<u64> {
+    pub(crate) fn due_ns(&self) -> Option<u64> {
         Some(self.0.front()?.0)
     }
 
-    pub fn pop(&mut self, now: u64) -> Option<T> {
+    pub(crate) fn pop(&mut self, now: u64) -> Option<T> {
         Some(self.0.pop_front_if(|(due, _)| *due <= now)?.1)
     }
 }

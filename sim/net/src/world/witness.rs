@@ -20,7 +20,7 @@ const VALIDATION_FACTOR: usize = 3;
 type Fate = (usize, Vec<usize>);
 
 #[derive(Default)]
-pub struct Witness {
+pub(crate) struct Witness {
     /// The latest packet number for each sender, path and index of keys. It is shifted, so that it wraps as on the wire.
     numbers: BTreeMap<(End, u64), u32>,
     ephemerals: BTreeSet<Vec<u8>>,

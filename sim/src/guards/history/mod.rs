@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use std::{cell::RefCell, collections::BTreeSet, path::PathBuf, rc::Rc, time::Duration};
 use tokio::time::sleep;
 
-pub const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
+pub(crate) const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 const BRANCH: Host = 2;
 const VISITOR: Host = 3;
 const ACTIONS: usize = 24;
@@ -28,13 +28,13 @@ type Fault = Box<dyn FnOnce(&mut Cluster)>;
 type Rules = Option<Vec<String>>;
 
 #[derive(Default)]
-pub struct Shared {
+pub(crate) struct Shared {
     pub model: RefCell<Model>,
     /// What the simulator does before its next step.
     pub faults: RefCell<Vec<Fault>>,
 }
 
-pub struct History {
+pub(crate) struct History {
     rng: Rng,
     op: Operator,
     license: Value,
@@ -52,7 +52,7 @@ pub struct History {
 }
 
 impl History {
-    pub fn new(seed: u64, op: Operator, license: Value, hosts: [SimHost; 4], shared: Rc<Shared>) -> Self {
+    pub(crate) fn new(seed: u64, op: Operator, license: Value, hosts: [SimHost; 4], shared: Rc<Shared>) -> Self {
         let (rng, backups) = (Rng::from_seed(Sha256::digest(seed.to_be_bytes()).into()), tempfile::tempdir().unwrap());
         let (ids, cut_off, is_recovering) = Default::default();
         Self {
@@ -70,7 +70,7 @@ impl History {
         }
     }
 
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         self.form().await;
         for _ in 0..ACTIONS {
             let members = Vec::from_iter(self.members.clone());

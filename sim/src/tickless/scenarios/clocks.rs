@@ -20,7 +20,7 @@ fn skew_to(year: u64) -> i64 {
 
 /// A node writes while its clock reads 2080, other nodes write afterwards, and the node writes again with a correct
 /// clock. Only the versions may decide which write wins.
-pub fn future_clock_wins_nothing(config: RunConfig) -> World {
+pub(crate) fn future_clock_wins_nothing(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |_| {});
     let ahead = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != ahead).collect();
@@ -75,7 +75,7 @@ fn captures(world: &World, n: usize) -> Option<Ruleset> {
 /// Simulates an isolated node whose license is in its grace period. The node's clock is set back, the node reboots with
 /// its clock at 1970, and the clock then jumps at least ten years ahead. None of this may extend the license, lock out
 /// the operator, or change the node's nftables rules.
-pub fn license_survives_rollback_1970_and_jump(config: RunConfig) -> World {
+pub(crate) fn license_survives_rollback_1970_and_jump(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 3, |o| o.license_lasts = 20 * DAY);
     let n = stage.rng.below(3) as usize;
     let others: Vec<usize> = (0..3).filter(|o| *o != n).collect();

@@ -19,7 +19,7 @@ fn cluster(world: &World, n: usize) -> Option<(ClusterId, BTreeSet<ClusterId>)> 
 
 /// Two clusters of seven peers merge in a random order while some peers crash. Each cluster has removed a peer earlier,
 /// and both use the same service names.
-pub fn merge_in_any_order_with_crashes(config: RunConfig) -> World {
+pub(crate) fn merge_in_any_order_with_crashes(config: RunConfig) -> World {
     let mut stage = Stage::empty(config, 16, |_| {});
     let halves: [Vec<usize>; 2] = [(0..7).collect(), (7..14).collect()];
     let removed = [14, 15];
@@ -99,7 +99,7 @@ pub fn merge_in_any_order_with_crashes(config: RunConfig) -> World {
 
 /// A member writes service records that cannot be parsed or applied. All other services must still be applied, and
 /// gossip must continue.
-pub fn poison_record_is_contained(config: RunConfig) -> World {
+pub(crate) fn poison_record_is_contained(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |_| {});
     let poisoner = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != poisoner).collect();
@@ -161,7 +161,7 @@ pub fn poison_record_is_contained(config: RunConfig) -> World {
 
 /// Exactly one of 100 bootstrap requests to an agent must succeed. Then many nodes join that agent at once while
 /// unknown hosts flood it with handshakes.
-pub fn bootstrap_and_join_stampede(config: RunConfig) -> World {
+pub(crate) fn bootstrap_and_join_stampede(config: RunConfig) -> World {
     const GUESTS: usize = 24;
     let mut stage = Stage::empty(config, GUESTS + 1, |_| {});
     let won = (0..100).filter(|_| stage.world.bootstrap(0).is_ok()).count();

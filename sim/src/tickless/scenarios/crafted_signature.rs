@@ -65,7 +65,7 @@ impl LicenseCheck for Genuine {
 
 /// Runs the scenario that tests edge-case keys and signatures. It always uses real Ed25519 signatures, even in a sweep
 /// with stub signatures.
-pub fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
+pub(crate) fn crafted_signature_has_one_verdict(config: RunConfig) -> World {
     let mut stage = Stage::empty(RunConfig { real_crypto: true, ..config }, 0, |_| {});
     match run(config.seed) {
         Ok(verdicts) => stage.world.trace.line(stage.world.now, format_args!("{verdicts}")),

@@ -17,7 +17,7 @@ const SOON: Duration = Duration::from_secs(120);
 
 /// Crashes and restarts random nodes 100 times, each time with one of two agent versions chosen at random. No node's
 /// set of trusted peers may change.
-pub fn restart_never_changes_membership(config: RunConfig) -> World {
+pub(crate) fn restart_never_changes_membership(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 5, |_| {});
     let all: Vec<usize> = (0..5).collect();
     let keys: BTreeMap<PeerId, _> = stage.world.nodes[0].disk.trusted_keys();
@@ -46,7 +46,7 @@ pub fn restart_never_changes_membership(config: RunConfig) -> World {
 
 /// A node's disk fills up, fails writes, and has a corrupted page. The node must keep carrying traffic, and must
 /// recover the lost data from its peers.
-pub fn bad_disk_degrades(config: RunConfig) -> World {
+pub(crate) fn bad_disk_degrades(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |_| {});
     let bad = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != bad).collect();
@@ -93,7 +93,7 @@ pub fn bad_disk_degrades(config: RunConfig) -> World {
 
 /// One host is reachable by an IPv4 address, by the IPv4-mapped form of that address, and by two spellings of an IPv6
 /// address. It must count as a single peer.
-pub fn dual_stack_identity_is_one(config: RunConfig) -> World {
+pub(crate) fn dual_stack_identity_is_one(config: RunConfig) -> World {
     let mut stage = Stage::empty(config, 3, |_| {});
     let dual = stage.rng.below(3) as usize;
     let v4 = stage.world.nodes[dual].address;
@@ -145,7 +145,7 @@ pub fn dual_stack_identity_is_one(config: RunConfig) -> World {
 
 /// Runs a clone of a host, with the same disk and key, at the same time as the original. The peers must report the
 /// duplicate identity, and the two copies must not keep raising their record versions to override each other.
-pub fn cloned_disk_is_reported(config: RunConfig) -> World {
+pub(crate) fn cloned_disk_is_reported(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |_| {});
     let original = stage.rng.below(4) as usize;
     let others: Vec<usize> = (0..4).filter(|n| *n != original).collect();

@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(180);
 
 /// Takes peer X offline, and then removes peer P and deletes a service. X still stores the records of both when it
 /// returns after 100 days, and must bring back neither P nor the service.
-pub fn what_was_deleted_or_removed_never_returns(config: RunConfig) -> World {
+pub(crate) fn what_was_deleted_or_removed_never_returns(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 6, |_| {});
     let (core, p, x): (&[usize], usize, usize) = (&[0, 1, 2, 3], 4, 5);
     let owner = stage.one_of(core);
@@ -65,7 +65,7 @@ pub fn what_was_deleted_or_removed_never_returns(config: RunConfig) -> World {
 /// Checks that only an operator changes membership. Peers C and P are cut off while peer A removes P, and the services
 /// that they then create to each other must not readmit P. Peer Q can reach only peer B for a month, and must stay a
 /// member.
-pub fn mentions_do_not_readmit_and_quiet_peers_are_not_reaped(config: RunConfig) -> World {
+pub(crate) fn mentions_do_not_readmit_and_quiet_peers_are_not_reaped(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 6, |_| {});
     let (a, b, c, d, p, q) = (0, 1, 2, 3, 4, 5);
     let of_q = stage.serve(q, a);

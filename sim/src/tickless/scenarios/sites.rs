@@ -18,7 +18,7 @@ const SITES: usize = 50;
 const WITHIN: Duration = Duration::from_millis(4500);
 
 /// Lets 50 sites offer a network each and accept routes. One then offers a further network, which every other must take.
-pub fn an_offer_reaches_fifty_sites(config: RunConfig) -> World {
+pub(crate) fn an_offer_reaches_fifty_sites(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, SITES, |options| options.max_nodes = SITES as u32);
     let network = |n: usize| format!("10.{n}.0.0/16").parse().expect("a network");
     for n in 0..SITES {

@@ -27,7 +27,7 @@ const QUIET_BYTES_PER_S: u64 = 16 * 1024;
 
 /// A cluster is partitioned for between one minute and 29 days. Each side makes changes and admits a new peer, and the
 /// sides must converge afterwards.
-pub fn split_heals_without_seed_list(config: RunConfig) -> World {
+pub(crate) fn split_heals_without_seed_list(config: RunConfig) -> World {
     let mut stage = Stage::founded_with_guests(config, 6, 2, |_| {});
     stage.busy(&[0, 1, 2, 3, 4, 5], 8, Duration::from_secs(5));
     let size = 1 + stage.rng.below(3) as usize;
@@ -59,7 +59,7 @@ pub fn split_heals_without_seed_list(config: RunConfig) -> World {
 }
 
 /// One of 100 peers is slow and loses most of its messages. No healthy peer may be reported as unhealthy.
-pub fn one_sick_peer_cannot_fail_the_fleet(config: RunConfig) -> World {
+pub(crate) fn one_sick_peer_cannot_fail_the_fleet(config: RunConfig) -> World {
     const FLEET: usize = 100;
     let RunConfig { seed, real_crypto, detail } = config;
     let options = Options { real_crypto, detail, reconciles: false, ..Options::new(seed, FLEET) };
@@ -104,7 +104,7 @@ fn blamed(world: &World, sick: usize) -> Option<(usize, usize)> {
 
 /// Two halves of a cluster reach each other only via one node, and one link works in only one direction. Every change
 /// must still spread, with bounded traffic.
-pub fn asymmetric_and_bridge_partition_stays_live(config: RunConfig) -> World {
+pub(crate) fn asymmetric_and_bridge_partition_stays_live(config: RunConfig) -> World {
     let nodes = 7;
     let mut stage = Stage::founded(config, nodes, |o| o.encoding = Encoding::Bytes);
     let bridge = stage.rng.below(nodes as u64) as usize;
@@ -133,7 +133,7 @@ pub fn asymmetric_and_bridge_partition_stays_live(config: RunConfig) -> World {
 
 /// A node writes more state than fits into one message, and records that exceed the size limit. The oversize records
 /// must be rejected at their source. The rest must arrive in several messages, and must not block later writes.
-pub fn oversize_state_never_wedges_the_queue(config: RunConfig) -> World {
+pub(crate) fn oversize_state_never_wedges_the_queue(config: RunConfig) -> World {
     let mut stage = Stage::founded(config, 4, |o| o.encoding = Encoding::Bytes);
     let writer = stage.rng.below(4) as usize;
     stage.world.work_at(writer, Work::Oversize);

@@ -14,26 +14,26 @@ use arctic_core::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-pub const HOUR: Duration = Duration::from_secs(3600);
-pub const DAY: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const HOUR: Duration = Duration::from_secs(3600);
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The seed, signature scheme and trace detail with which a scenario runs.
 #[derive(Debug, Clone, Copy)]
-pub struct RunConfig {
+pub(crate) struct RunConfig {
     pub seed: u64,
     pub real_crypto: bool,
     pub detail: Detail,
 }
 
 /// A simulated world, and the random number generator for the scenario's own choices.
-pub struct Stage {
+pub(crate) struct Stage {
     pub world: World,
     pub rng: Rng,
 }
 
 impl Stage {
     /// Creates nodes that are not bootstrapped yet.
-    pub fn empty(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
+    pub(crate) fn empty(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
         let RunConfig { seed, real_crypto, detail } = config;
         let mut options = Options { real_crypto, detail, ..Options::new(seed, nodes) };
         tune(&mut options);
@@ -41,12 +41,12 @@ impl Stage {
     }
 
     /// Creates nodes, joins them into one cluster with operator requests, and waits until the cluster has converged.
-    pub fn founded(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
+    pub(crate) fn founded(config: RunConfig, nodes: usize, tune: impl FnOnce(&mut Options)) -> Self {
         Self::founded_with_guests(config, nodes, 0, tune)
     }
 
     /// Creates a converged cluster as `founded` does, followed by `guests` additional nodes that are not bootstrapped.
-    pub fn founded_with_guests(
+    pub(crate) fn founded_with_guests(
         config: RunConfig,
         nodes: usize,
         guests: usize,
@@ -60,18 +60,18 @@ impl Stage {
         stage
     }
 
-    pub fn converge(&mut self) {
+    pub(crate) fn converge(&mut self) {
         self.world.converge(CONVERGENCE_BOUND);
     }
 
-    pub fn require(&mut self, invariant: &'static str, holds: bool, what: impl FnOnce() -> String) {
+    pub(crate) fn require(&mut self, invariant: &'static str, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
             self.world.violate(invariant, what());
         }
     }
 
     /// Runs until `holds` is true, and reports a violation if that takes longer than `bound`. Returns the time taken.
-    pub fn within(
+    pub(crate) fn within(
         &mut self,
         bound: Duration,
         invariant: &'static str,
@@ -88,7 +88,7 @@ impl Stage {
     }
 
     /// Sends `count` random operator requests to random members of `nodes`, spread evenly over `span`.
-    pub fn busy(&mut self, nodes: &[usize], count: u64, span: Duration) {
+    pub(crate) fn busy(&mut self, nodes: &[usize], count: u64, span: Duration) {
         for _ in 0..count {
             let node = self.one_of(nodes);
             let target = self.one_of(nodes);
@@ -102,12 +102,12 @@ impl Stage {
         }
     }
 
-    pub fn one_of(&mut self, nodes: &[usize]) -> usize {
+    pub(crate) fn one_of(&mut self, nodes: &[usize]) -> usize {
         nodes[self.rng.below(nodes.len() as u64) as usize]
     }
 
     /// Creates a service with one route from node `source` to node `target`.
-    pub fn serve(&mut self, source: usize, target: usize) -> Option<ServiceId> {
+    pub(crate) fn serve(&mut self, source: usize, target: usize) -> Option<ServiceId> {
         let before = services(&self.world, source);
         let name = self.rng.below(1000);
         self.world.work_at(source, Work::Create { target, name });
@@ -116,7 +116,7 @@ impl Stage {
         made
     }
 
-    pub fn delete_own(&mut self, n: usize, record_kind: &str, id: &str) {
+    pub(crate) fn delete_own(&mut self, n: usize, record_kind: &str, id: &str) {
         let deleted: Result<(), NoResult> = self.world.write(n, |tx, own| {
             arctic_cluster::membership::Ledger::delete_own(tx, own.author, record_kind, id).map(drop)?;
             Ok(())
@@ -126,14 +126,14 @@ impl Stage {
         self.world.settle(n);
     }
 
-    pub fn remove(&mut self, at: usize, whom: usize) {
+    pub(crate) fn remove(&mut self, at: usize, whom: usize) {
         let removed = self.world.remove_peer(at, whom);
         self.require("R4", removed.is_ok(), || format!("n{} could not remove n{}", at + 1, whom + 1));
         self.world.settle(at);
     }
 
     /// Advances time by whole days. Only one minute of each day is simulated, and the hosts are suspended for the rest.
-    pub fn days_pass(&mut self, days: u32) {
+    pub(crate) fn days_pass(&mut self, days: u32) {
         for _ in 0..days {
             self.world.leap(DAY - Duration::from_secs(60));
             self.world.run_for(Duration::from_secs(60));
@@ -141,25 +141,25 @@ impl Stage {
     }
 }
 
-pub fn id(world: &World, n: usize) -> PeerId {
+pub(crate) fn id(world: &World, n: usize) -> PeerId {
     world.nodes[n].id()
 }
 
-pub fn trusts(world: &World, a: usize, b: usize) -> bool {
+pub(crate) fn trusts(world: &World, a: usize, b: usize) -> bool {
     world.nodes[a].disk.trusted_key(id(world, b)).is_some()
 }
 
-pub fn all_trust(world: &World, nodes: &[usize]) -> bool {
+pub(crate) fn all_trust(world: &World, nodes: &[usize]) -> bool {
     nodes.iter().all(|a| nodes.iter().all(|b| a == b || trusts(world, *a, *b)))
 }
 
 /// Returns the ids of the services that node `n` lists.
-pub fn services(world: &World, n: usize) -> BTreeSet<ServiceId> {
+pub(crate) fn services(world: &World, n: usize) -> BTreeSet<ServiceId> {
     world.nodes[n].disk.services().unwrap_or_default().into_iter().map(|s| s.id).collect()
 }
 
 /// Returns the keys of the live records of `owner` that node `n` stores, except revocations.
-pub fn held_of(world: &World, n: usize, owner: PeerId) -> Vec<RecordKey> {
+pub(crate) fn held_of(world: &World, n: usize, owner: PeerId) -> Vec<RecordKey> {
     world.nodes[n].disk.read(|s| {
         let live = s.records.iter().filter(|(key, held)| key.owner == owner && !held.record.deleted);
         live.map(|(key, _)| key.clone()).filter(|key| key.kind != kind::REVOCATION).collect()
@@ -167,7 +167,7 @@ pub fn held_of(world: &World, n: usize, owner: PeerId) -> Vec<RecordKey> {
 }
 
 /// Returns whether these nodes store the same records.
-pub fn agree(world: &World, nodes: &[usize]) -> bool {
+pub(crate) fn agree(world: &World, nodes: &[usize]) -> bool {
     let digests = |n: &usize| world.nodes[*n].member().map(|m| m.gossip.digests());
     let first = nodes.first().and_then(digests);
     first.is_some() && nodes.iter().all(|n| digests(n) == first)

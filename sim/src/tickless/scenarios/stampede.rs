@@ -58,7 +58,7 @@ struct Host {
 
 /// Checks that all agents join one responder within the time limit `BOUND`, and that the responder never exceeds its
 /// limit on open handshake sessions.
-pub fn thousand_join_one(stage: &mut Stage) {
+pub(crate) fn thousand_join_one(stage: &mut Stage) {
     let license = stage.world.license(0, WALL, Duration::from_secs(365 * 24 * 3600));
     let roots = stage.world.roots.clone();
     let rng = &mut stage.rng.fork();

@@ -59,13 +59,13 @@ macro_rules! impl_format {
 
         impl<$($generics)*> $format {
             /// Reads a field whose type is either the format's value or an `Option` of it.
-            pub fn deserialize<'de, D: Deserializer<'de>, F: From<$value>>(from: D) -> Result<F, D::Error> {
+            pub(crate) fn deserialize<'de, D: Deserializer<'de>, F: From<$value>>(from: D) -> Result<F, D::Error> {
                 let read = |$raw: $raw_type| -> Result<$value, D::Error> { $read };
                 read(Deserialize::deserialize(from)?).map(F::from)
             }
 
             #[allow(dead_code, reason = "schemars calls this only for the default of an optional field")]
-            pub fn serialize<F, S: Serializer>(_: &Option<F>, to: S) -> Result<S::Ok, S::Error> {
+            pub(crate) fn serialize<F, S: Serializer>(_: &Option<F>, to: S) -> Result<S::Ok, S::Error> {
                 to.serialize_none()
             }
         }
@@ -98,47 +98,47 @@ fn is_pending_id(text: &str) -> bool {
     (1..=PENDING_ID_MAX_BYTES).contains(&text.len())
 }
 
-pub struct Flag;
+pub(crate) struct Flag;
 impl_format! { Flag,
     read(flag: bool) -> bool { Ok(flag) }
     schema {"type": "boolean"}
 }
 
-pub struct Text;
+pub(crate) struct Text;
 impl_format! { Text,
     read(text: String) -> String { Ok(text) }
     schema {"type": "string"}
 }
 
 /// A string in the syntax of `T`.
-pub struct Parsed<T>(PhantomData<T>);
+pub(crate) struct Parsed<T>(PhantomData<T>);
 impl_format! { [T: FromStr<Err: Display>] Parsed<T>,
     read(text: String) -> T { text.parse().map_err(Error::custom) }
     schema {"type": "string"}
 }
 
 /// One of the words of the enum `T`.
-pub struct Word<T>(PhantomData<T>);
+pub(crate) struct Word<T>(PhantomData<T>);
 impl_format! { [T: DeserializeOwned] Word<T>,
     read(word: T) -> T { Ok(word) }
     schema {"type": "string", "enum": names::<T>()}
 }
 
 /// One of the words of the enum `T`, or null to clear the setting.
-pub struct WordOrNull<T>(PhantomData<T>);
+pub(crate) struct WordOrNull<T>(PhantomData<T>);
 impl_format! { [T: DeserializeOwned] WordOrNull<T>,
     read(word: Option<T>) -> Option<T> { Ok(word) }
     schema {"anyOf": [{"type": "string", "enum": names::<T>()}, {"type": "null"}]}
 }
 
-pub struct Whole<T, const MIN: u64, const MAX: u64>(PhantomData<T>);
+pub(crate) struct Whole<T, const MIN: u64, const MAX: u64>(PhantomData<T>);
 impl_format! { [T: TryFrom<u64>, const MIN: u64, const MAX: u64] Whole<T, MIN, MAX>,
     read(number: Value) -> T { in_range(number.as_u64(), MIN, MAX) }
     schema {"type": "integer", "minimum": MIN, "maximum": MAX}
 }
 
 /// A list of objects that is not empty.
-pub struct Entries<T, const MAX: usize>(PhantomData<T>);
+pub(crate) struct Entries<T, const MAX: usize>(PhantomData<T>);
 impl_format! { [T: DeserializeOwned + JsonSchema, const MAX: usize] Entries<T, MAX>,
     read(list: Vec<T>) -> Vec<T> {
         if (1..=MAX).contains(&list.len()) { Ok(list) } else { Err(not(format!("a list of 1 to {MAX} entries"))) }
@@ -147,52 +147,52 @@ impl_format! { [T: DeserializeOwned + JsonSchema, const MAX: usize] Entries<T, M
 }
 
 /// The id of an object. As a `String`, a malformed one passes, and is then reported as an object that does not exist.
-pub struct Id<T = String>(PhantomData<T>);
+pub(crate) struct Id<T = String>(PhantomData<T>);
 impl_format! { [T: FromStr<Err: Display>] Id<T>,
     read(text: String) -> T { text.parse().map_err(Error::custom) }
     schema {"type": "string", "pattern": ID_PATTERN}
 }
 
-pub struct Time;
+pub(crate) struct Time;
 impl_format! { Time,
     read(text: String) -> UnixTime { text.parse().map_err(Error::custom) }
     schema {"type": "string", "format": "date-time"}
 }
 
 /// A query parameter that is true or false. One without a value counts as true.
-pub struct QueryFlag;
+pub(crate) struct QueryFlag;
 impl_format! { QueryFlag,
     read(text: String) -> bool { if text.is_empty() { Ok(true) } else { text.parse().map_err(|_| not("true or false")) } }
     schema {"type": "boolean"}
 }
 
 /// A query parameter that is a number from 1 to `MAX`.
-pub struct QueryCount<T, const MAX: u64>(PhantomData<T>);
+pub(crate) struct QueryCount<T, const MAX: u64>(PhantomData<T>);
 impl_format! { [T: TryFrom<u64>, const MAX: u64] QueryCount<T, MAX>,
     read(text: String) -> T { in_range(text.parse().ok(), 1, MAX) }
     schema {"type": "integer", "minimum": 1, "maximum": MAX}
 }
 
 /// A query parameter that lists words of the enum `T`, separated by commas.
-pub struct QueryWords<T>(PhantomData<T>);
+pub(crate) struct QueryWords<T>(PhantomData<T>);
 impl_format! { [T: DeserializeOwned] QueryWords<T>,
     read(text: String) -> Vec<T> { text.split(',').map(|word| T::deserialize(word.into_deserializer())).collect() }
     schema {"type": "array", "minItems": 1, "items": {"enum": names::<T>()}}
 }
 
-pub struct ServiceName;
+pub(crate) struct ServiceName;
 impl_format! { ServiceName,
     read(name: String) -> String { check_service_name(&name).map(|()| name).map_err(Error::custom) }
     schema {"type": "string", "pattern": format!("^[A-Za-z0-9._-]{{1,{NAME_MAX_CHARS}}}$")}
 }
 
-pub struct PeerName;
+pub(crate) struct PeerName;
 impl_format! { PeerName,
     read(name: String) -> String { check_peer_name(&name).map(|()| name).map_err(Error::custom) }
     schema {"type": "string", "minLength": 1, "maxLength": NAME_MAX_CHARS}
 }
 
-pub struct Description;
+pub(crate) struct Description;
 impl_format! { Description,
     read(text: String) -> String {
         let fits = text.len() <= DESCRIPTION_MAX_BYTES;
@@ -201,39 +201,39 @@ impl_format! { Description,
     schema {"type": "string", "maxLength": DESCRIPTION_MAX_BYTES}
 }
 
-pub struct TransportName;
+pub(crate) struct TransportName;
 impl_format! { TransportName,
     read(text: String) -> Transport { text.parse().map_err(Error::custom) }
     schema {"type": "string", "enum": Transport::ALL}
 }
 
-pub struct InterfaceIpv4;
+pub(crate) struct InterfaceIpv4;
 impl_format! { InterfaceIpv4,
     read(text: Option<String>) -> Option<IpNet> { network(text, |text| parse_host_cidr(text, true)) }
     schema {"type": ["string", "null"]}
 }
 
-pub struct InterfaceIpv6;
+pub(crate) struct InterfaceIpv6;
 impl_format! { InterfaceIpv6,
     read(text: Option<String>) -> Option<IpNet> { network(text, |text| parse_host_cidr(text, false)) }
     schema {"type": ["string", "null"]}
 }
 
-pub struct RouteCidr;
+pub(crate) struct RouteCidr;
 impl_format! { RouteCidr,
     read(text: Option<String>) -> Option<IpNet> { network(text, parse_route_cidr) }
     schema {"type": ["string", "null"]}
 }
 
 /// The protocols and ports of a route. Null stands for all of them.
-pub struct RoutePorts;
+pub(crate) struct RoutePorts;
 impl_format! { RoutePorts,
     read(text: Option<String>) -> Ports { text.map_or(Ok(Ports::ANY), |text| text.parse().map_err(Error::custom)) }
     schema {"type": ["string", "null"]}
 }
 
 /// Networks that a host offers. They are sorted, and duplicates are dropped.
-pub struct Offers;
+pub(crate) struct Offers;
 impl_format! { Offers,
     read(texts: Vec<String>) -> Vec<IpNet> {
         let mut networks = BTreeSet::new();
@@ -245,14 +245,14 @@ impl_format! { Offers,
     schema {"type": "array", "items": {"type": "string"}, "maxItems": OFFERS_MAX}
 }
 
-pub struct Interfaces;
+pub(crate) struct Interfaces;
 impl_format! { Interfaces,
     read(names: Vec<String>) -> Vec<String> { at_most(OFFERS_MAX, names) }
     schema {"type": "array", "items": {"type": "string"}, "maxItems": OFFERS_MAX}
 }
 
 /// The endpoints of a peer. They keep their order, and duplicates are dropped.
-pub struct Endpoints;
+pub(crate) struct Endpoints;
 impl_format! { Endpoints,
     read(texts: Vec<String>) -> Vec<Endpoint> {
         let mut endpoints = Vec::new();
@@ -267,7 +267,7 @@ impl_format! { Endpoints,
     schema {"type": "array", "items": {"type": "string"}, "minItems": 1, "maxItems": ENDPOINTS_MAX}
 }
 
-pub struct Fallbacks;
+pub(crate) struct Fallbacks;
 impl_format! { Fallbacks,
     read(ids: Vec<String>) -> Vec<PeerId> {
         at_most(TARGETS_PER_SERVICE_MAX - 1, ids)?.iter().map(|id| id.parse().map_err(Error::custom)).collect()
@@ -276,7 +276,7 @@ impl_format! { Fallbacks,
 }
 
 /// The scopes of a new credential, by their full or their short names.
-pub struct Scopes;
+pub(crate) struct Scopes;
 impl_format! { Scopes,
     read(names: Vec<String>) -> ScopeSet {
         if names.is_empty() {
@@ -293,18 +293,18 @@ impl_format! { Scopes,
     }
 }
 
-pub struct ScopeName;
+pub(crate) struct ScopeName;
 impl_format! { ScopeName, schema {"type": "string", "enum": Scope::ALL} }
 
 /// The handler checks the value, because RFC 6749 §5.2 has an error code of its own for other grant types.
-pub struct GrantType;
+pub(crate) struct GrantType;
 impl_format! { GrantType,
     read(text: String) -> String { Ok(text) }
     schema {"const": GRANT}
 }
 
 /// A license document, whose content is validated later.
-pub struct License;
+pub(crate) struct License;
 impl_format! { License,
     read(document: Value) -> Value {
         if document.is_object() { Ok(document) } else { Err(not("a license document (the unchanged content of license.json)")) }
@@ -312,7 +312,7 @@ impl_format! { License,
     schema {"type": "object"}
 }
 
-pub struct LockPurpose;
+pub(crate) struct LockPurpose;
 impl_format! { LockPurpose,
     read(text: String) -> String {
         if is_purpose(&text) { Ok(text) } else { Err(not(format!("a string of 1 to {PURPOSE_MAX_CHARS} characters"))) }
@@ -320,7 +320,7 @@ impl_format! { LockPurpose,
     schema {"type": "string", "minLength": 1, "maxLength": PURPOSE_MAX_CHARS, "pattern": "\\S"}
 }
 
-pub struct PendingServices;
+pub(crate) struct PendingServices;
 impl_format! { PendingServices,
     read(names: Vec<String>) -> Vec<String> {
         let names = at_most(PENDING_SERVICES_MAX, names)?;
@@ -329,7 +329,7 @@ impl_format! { PendingServices,
     schema {"type": "array", "items": {"type": "string", "maxLength": PENDING_ID_MAX_BYTES}, "maxItems": PENDING_SERVICES_MAX}
 }
 
-pub struct PendingId;
+pub(crate) struct PendingId;
 impl_format! { PendingId,
     read(id: String) -> String {
         if is_pending_id(&id) { Ok(id) } else { Err(not("the id that another peer returned for the same pending change")) }
@@ -337,14 +337,14 @@ impl_format! { PendingId,
     schema {"type": "string", "maxLength": PENDING_ID_MAX_BYTES}
 }
 
-pub struct PolicyLines;
+pub(crate) struct PolicyLines;
 impl_format! { PolicyLines,
     read(lines: Vec<String>) -> Vec<String> { at_most(POLICY_LINES_MAX, lines) }
     schema {"type": ["array", "null"], "items": {"type": "string"}, "maxItems": POLICY_LINES_MAX}
 }
 
 /// The bytes of an uplink's allowance, or `None` for unlimited.
-pub struct Allowance;
+pub(crate) struct Allowance;
 impl_format! { Allowance,
     read(text: String) -> Option<u64> {
         let bytes = parse_allowance(&text).map_err(|_| not("a size such as \"20GB\", or \"0\" for unlimited"))?;
@@ -353,13 +353,13 @@ impl_format! { Allowance,
     schema {"type": "string"}
 }
 
-pub struct PacketAddress;
+pub(crate) struct PacketAddress;
 impl_format! { PacketAddress,
     read(text: String) -> IpAddr { canonical_address(&text).ok_or_else(|| not("an IP address")) }
     schema {"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]}
 }
 
-pub struct ClientAddress;
+pub(crate) struct ClientAddress;
 impl_format! { ClientAddress,
     read(text: String) -> IpAddr {
         canonical_address(&text).filter(|ip| is_routable_host(*ip)).ok_or_else(|| not("an IP address that a client can have"))
@@ -368,7 +368,7 @@ impl_format! { ClientAddress,
 }
 
 /// A server's address. It needs a port, although other endpoints have a default port.
-pub struct Server;
+pub(crate) struct Server;
 impl_format! { Server,
     read(text: String) -> Endpoint {
         let has_port = text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
@@ -379,7 +379,7 @@ impl_format! { Server,
 }
 
 /// An IP protocol, by its name or its number.
-pub struct Protocol;
+pub(crate) struct Protocol;
 impl_format! { Protocol,
     read(protocol: Value) -> u8 {
         let number = match protocol.as_str().map(|name| clip(name).to_ascii_lowercase()) {
@@ -394,7 +394,7 @@ impl_format! { Protocol,
     ]}
 }
 
-pub struct TcpOrUdp;
+pub(crate) struct TcpOrUdp;
 impl_format! { TcpOrUdp,
     read(name: String) -> u8 {
         match name.as_str() {
@@ -406,7 +406,7 @@ impl_format! { TcpOrUdp,
     schema {"enum": ["tcp", "udp"]}
 }
 
-pub struct InterfaceName;
+pub(crate) struct InterfaceName;
 impl_format! { InterfaceName,
     read(name: String) -> String {
         let is_valid = (1..=INTERFACE_NAME_MAX_BYTES).contains(&name.len())

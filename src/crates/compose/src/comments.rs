@@ -4,7 +4,7 @@ use super::yaml::{Collection, Entry, Node};
 use arctic_core::model::OrderBy;
 
 /// A YAML comment and its position in the file.
-pub struct Comment {
+pub(crate) struct Comment {
     /// The byte offset of the comment's `#`.
     pub start: usize,
     /// The line number, starting at 1.
@@ -16,7 +16,7 @@ pub struct Comment {
 
 /// Attaches a file's comments to the nodes of its YAML tree. Returns the header comments, which are at the top of the
 /// file and followed by a blank line.
-pub fn attach(text: &str, root: &mut Node, mut comments: Vec<Comment>) -> Vec<String> {
+pub(crate) fn attach(text: &str, root: &mut Node, mut comments: Vec<Comment>) -> Vec<String> {
     comments.order_by_key(|c| c.start);
     let lines: Vec<&str> = text.lines().collect();
     let first_line = root

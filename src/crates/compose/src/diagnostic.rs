@@ -43,7 +43,7 @@ impl Diagnostic {
     pub fn warning(place: TextSpan, message: impl Into<String>) -> Self {
         Self { severity: Severity::Warning, ..Self::error(place, message) }
     }
-    pub fn suggest(mut self, suggestion: Option<impl Into<String>>) -> Self {
+    pub(crate) fn suggest(mut self, suggestion: Option<impl Into<String>>) -> Self {
         self.suggestion = suggestion.map(Into::into);
         self
     }

@@ -206,7 +206,7 @@ fn joined(collection: &Collection, role: NodeShape) -> String {
 }
 
 /// Formats a YAML scalar without quotes if it would be parsed back unchanged, and otherwise in double quotes.
-pub fn scalar_text(scalar: &Scalar, in_flow: bool) -> String {
+pub(crate) fn scalar_text(scalar: &Scalar, in_flow: bool) -> String {
     let text = &scalar.text;
     if !scalar.plain {
         return if is_plain_text(text) { text.clone() } else { quoted(text) };

@@ -37,7 +37,8 @@ mod yaml;
 #[cfg(test)]
 pub mod tests;
 
-pub use diagnostic::{Diagnostic, Severity, TextSpan};
+pub use diagnostic::Diagnostic;
+pub(crate) use diagnostic::TextSpan;
 pub use export::{Export, SCHEMA_LINE, export, peer_ids};
 pub use fields::{Field, Table};
 pub use graph::{dot, mermaid};
@@ -47,15 +48,15 @@ pub use model::{ClusterFile, Interface, Peer, Route, Service, Site, Uplink};
 pub use options::options_in;
 pub use order::is_retired_as;
 pub use order::steps;
+pub(crate) use plan::RouteChange;
 pub use plan::lasting_differences;
-pub use plan::{Change, Counts, FALLBACKS, FieldChange, Plan, RouteChange, Symbol, left_alone, plan};
+pub use plan::{Change, Counts, FALLBACKS, Plan, Symbol, left_alone, plan};
 pub use policy::{allows_nothing, check_policy_names, names_in};
 pub use read::{Rules, read};
 pub use revert::{PolicyEdit, reverted_policy};
 pub use saved::SavedPlan;
-pub use saved_settings::SavedSettings;
 pub use schema::schema;
 pub use show::{plan_object, plan_text};
 pub use sites::{changed_options, rule_key};
-pub use steps::{Need, Scope, ServiceSteps, Step, Work, stages, steps_on_peers};
+pub use steps::{Need, Scope, ServiceSteps, Step, Work, stages};
 pub use yaml::{Document, parse};

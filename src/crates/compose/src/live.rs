@@ -181,7 +181,7 @@ impl LiveRoute {
         listed.yields.filter(|wanted| self.yields != Some(*wanted) && !fails_closed)
     }
 
-    pub fn is_like(&self, route: &Route) -> bool {
+    pub(crate) fn is_like(&self, route: &Route) -> bool {
         (self.source, self.dest, &self.ports) == (route.source, route.dest, &route.ports)
     }
 }

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 /// The options of a site, under the keys that both the file and the API use.
-pub type SiteKeys = Map<String, Value>;
+pub(crate) type SiteKeys = Map<String, Value>;
 /// The options of a service that do not have their defaults, under the keys that both the file and the API use.
-pub type ServiceKeys = Map<String, Value>;
+pub(crate) type ServiceKeys = Map<String, Value>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
@@ -53,7 +53,7 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn is_unset(&self) -> bool {
+    pub(crate) fn is_unset(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -142,7 +142,7 @@ impl Route {
     }
 }
 
-pub fn route_words(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports) -> String {
+pub(crate) fn route_words(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports) -> String {
     let side = |net: Option<IpNet>| net.map_or("any".to_owned(), |net| net.to_string());
     let networks = format!("{} → {}", side(source), side(dest));
     if ports.is_any() { networks } else { format!("{networks} ports {ports}") }

@@ -130,7 +130,7 @@ pub enum Work {
 }
 
 /// Returns the steps on peers, sites and the policy, in execution order.
-pub fn steps_on_peers(file: &ClusterFile, plan: &Plan) -> Vec<Step> {
+pub(crate) fn steps_on_peers(file: &ClusterFile, plan: &Plan) -> Vec<Step> {
     let (peers, sites): (Vec<&Change>, Vec<&Change>) =
         plan.changes.iter().filter(|c| c.kind != "service").partition(|c| c.kind == "peer");
     let on_peers = peers.iter().flat_map(|change| change.steps.clone());
@@ -167,7 +167,7 @@ pub(super) fn step(title: String, work: Work) -> Step {
     Step { title, work, needs: Vec::new(), makes: None, position: (0, 0), scope: None, releases_traffic: false }
 }
 
-pub fn join_steps(peer: &str, bootstrap: bool) -> Vec<Step> {
+pub(crate) fn join_steps(peer: &str, bootstrap: bool) -> Vec<Step> {
     let (peer, license) = (peer.to_owned(), Need::License(peer.to_owned()));
     let mut steps = Vec::new();
     if bootstrap {
@@ -179,7 +179,7 @@ pub fn join_steps(peer: &str, bootstrap: bool) -> Vec<Step> {
     steps
 }
 
-pub fn uplink_step(peer: &str, name: &str, body: Option<Value>) -> Step {
+pub(crate) fn uplink_step(peer: &str, name: &str, body: Option<Value>) -> Step {
     let title = format!("{} uplink {name} of {peer}", if body.is_some() { "set" } else { "delete" });
     let work = Work::Uplink { peer: peer.to_owned(), name: name.to_owned(), body };
     Step { needs: vec![Need::Peer(peer.to_owned())], ..step(title, work) }
@@ -225,7 +225,7 @@ pub(super) fn new_route_body(route: &RouteChange) -> Value {
     })
 }
 
-pub fn delete_step(live: &LiveService) -> Step {
+pub(crate) fn delete_step(live: &LiveService) -> Step {
     step(format!("delete service {}", live.name), Work::Delete { id: live.id, route: None, version: live.version })
 }
 
@@ -289,11 +289,11 @@ pub(super) fn update_steps(
     [first, steps].concat()
 }
 
-pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Vec<Step> {
+pub(crate) fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Vec<Step> {
     let (title, peer) = (format!("set the offers of {peer}"), peer.to_owned());
     vec![Step { needs: vec![Need::Peer(peer.clone())], ..step(title, Work::Site { peer, settings, options }) }]
 }
 
-pub fn policy_steps(rules: Option<Vec<String>>) -> Vec<Step> {
+pub(crate) fn policy_steps(rules: Option<Vec<String>>) -> Vec<Step> {
     vec![step("set the policy of the cluster".to_owned(), Work::Policy(rules))]
 }

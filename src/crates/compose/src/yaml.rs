@@ -73,7 +73,7 @@ impl Entry {
     pub fn start(&self) -> usize {
         self.key.as_ref().map_or(self.value.start, |key| key.start)
     }
-    pub fn key_text(&self) -> &str {
+    pub(crate) fn key_text(&self) -> &str {
         self.key.as_ref().map_or("", |key| &key.scalar.text)
     }
 }
@@ -85,25 +85,25 @@ impl Node {
             Content::Scalar(_) | Content::Alias(..) => None,
         }
     }
-    pub fn collection_mut(&mut self) -> Option<&mut Collection> {
+    pub(crate) fn collection_mut(&mut self) -> Option<&mut Collection> {
         match &mut self.content {
             Content::List(c) | Content::Map(c) => Some(c),
             Content::Scalar(_) | Content::Alias(..) => None,
         }
     }
     /// Returns the value that an alias refers to, or the node itself if it is not an alias.
-    pub fn resolved(&self) -> &Node {
+    pub(crate) fn resolved(&self) -> &Node {
         match &self.content {
             Content::Alias(_, target) => target.resolved(),
             _ => self,
         }
     }
     /// Returns whether this node or any node inside it defines an anchor or is an alias.
-    pub fn has_anchors(&self) -> bool {
+    pub(crate) fn has_anchors(&self) -> bool {
         let inside = || self.collection().is_some_and(|c| c.entries.iter().any(|e| e.value.has_anchors()));
         self.anchor.is_some() || matches!(self.content, Content::Alias(..)) || inside()
     }
-    pub fn has_comments(&self) -> bool {
+    pub(crate) fn has_comments(&self) -> bool {
         let of = |e: &Entry| !e.above.is_empty() || e.right.is_some() || e.value.has_comments();
         self.collection().is_some_and(|c| !c.foot.is_empty() || c.entries.iter().any(of))
     }

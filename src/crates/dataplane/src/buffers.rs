@@ -43,19 +43,19 @@ pub(crate) struct Buffered {
 }
 
 impl Buffered {
-    pub fn new(bytes: Vec<u8>) -> Self {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
         if bytes.is_empty() { Self::default() } else { Self { bytes, from: 0 } }
     }
 
-    pub fn rest(&self) -> &[u8] {
+    pub(crate) fn rest(&self) -> &[u8] {
         &self.bytes[self.from..]
     }
 
-    pub fn append(&mut self, bytes: &[u8]) {
+    pub(crate) fn append(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    pub fn advance(&mut self, n: usize) {
+    pub(crate) fn advance(&mut self, n: usize) {
         self.from += n;
         if self.rest().is_empty() {
             // Free the buffer, so that an idle stream holds no memory.

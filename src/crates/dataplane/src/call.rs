@@ -15,7 +15,7 @@ use tokio::{
 };
 
 /// Either end of an API request over a service transport. The stream is reset if it is dropped before it has ended.
-pub struct Called {
+pub(crate) struct Called {
     carrier: Box<dyn Carrier>,
     /// The TCP connection that carries the API request, or `None` over kcp.
     tcp: Option<Arc<TcpStream>>,
@@ -33,7 +33,7 @@ impl Called {
     }
 
     /// Returns a duplicate of the request's TCP socket for reading statistics, or `None` over kcp.
-    pub fn socket(&self) -> Option<OwnedFd> {
+    pub(crate) fn socket(&self) -> Option<OwnedFd> {
         self.tcp.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct Host {
 impl Host {
     /// Returns whether `dest` is one of the agent's own ports on any address of this host. Peers must not reach these
     /// ports through a service.
-    pub fn forbids(&self, dest: SocketAddr) -> bool {
+    pub(crate) fn forbids(&self, dest: SocketAddr) -> bool {
         self.own_ports.contains(&dest.port())
             && match &self.platform {
                 Platform::Linux => is_local(dest.ip()),
@@ -26,7 +26,7 @@ impl Host {
     }
 
     /// Returns whether destination NAT has led a connection to one of the agent's own ports under another address.
-    pub fn forbids_after_nat(&self, server: &tokio::net::TcpStream, port: u16) -> bool {
+    pub(crate) fn forbids_after_nat(&self, server: &tokio::net::TcpStream, port: u16) -> bool {
         if !self.own_ports.contains(&port) {
             return false;
         }

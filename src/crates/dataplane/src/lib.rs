@@ -53,13 +53,12 @@ mod tests;
 mod timing;
 mod tunnel;
 
-pub use arctic_transport::iptun::TunnelRefusal;
-pub use call::Called;
+pub(crate) use arctic_transport::iptun::TunnelRefusal;
 pub use engine::{
-    Engine, EngineError,
+    Engine,
     linux::{LinuxEngines, examine_answers, examine_buffers},
     simulated,
 };
-pub use stats::{Counters, Refusal, ServiceCounters};
+pub use stats::{Counters, Refusal};
 #[cfg(feature = "fuzzing")]
 pub use tcp::tls::records::fuzzing;

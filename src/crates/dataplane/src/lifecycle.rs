@@ -46,30 +46,30 @@ impl Phase {
         }
     }
 
-    pub fn is_retired(self) -> bool {
+    pub(crate) fn is_retired(self) -> bool {
         self.duty() >= Duty::Retired
     }
 
-    pub fn is_draining(self) -> bool {
+    pub(crate) fn is_draining(self) -> bool {
         self.duty() >= Duty::Draining
     }
 
-    pub fn has_closed_sessions(self) -> bool {
+    pub(crate) fn has_closed_sessions(self) -> bool {
         self.duty() >= Duty::DrainingTcp
     }
 
-    pub fn is_stopping(self) -> bool {
+    pub(crate) fn is_stopping(self) -> bool {
         !matches!(self, Self::Running(_))
     }
 
     /// Returns whether the engine has stopped accepting captured connections.
-    pub fn refuses_clients(self) -> bool {
+    pub(crate) fn refuses_clients(self) -> bool {
         self.is_retired() || matches!(self, Self::Stopping { accepts_flows: false, .. })
     }
 
     /// Returns whether new streams from peers are refused. During a reload, the old engine still serves the streams
     /// that reach it.
-    pub fn refuses_streams(self) -> bool {
+    pub(crate) fn refuses_streams(self) -> bool {
         self.is_stopping() && self.refuses_clients()
     }
 }
@@ -87,13 +87,13 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
     /// Waits until the engine's lifecycle phase meets `condition`. Pass only a condition that stays true in all later
     /// phases, because a brief phase can be missed.
-    pub async fn reached(&self, condition: fn(Phase) -> bool) {
+    pub(crate) async fn reached(&self, condition: fn(Phase) -> bool) {
         let mut phase = self.phase.clone();
         // A busy task must notice the change even if it uses up tokio's cooperative budget in every poll. An error
         // means that the `Control` was dropped, which first publishes `Stopped`.
@@ -102,7 +102,7 @@ impl Lifecycle {
 
     /// Runs `work` until it finishes or the engine's lifecycle phase meets `condition`. Returns `None` if the condition
     /// is met first.
-    pub async fn run_until<T>(&self, condition: fn(Phase) -> bool, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_until<T>(&self, condition: fn(Phase) -> bool, work: impl Future<Output = T>) -> Option<T> {
         if condition(self.phase()) {
             return None;
         }
@@ -116,30 +116,30 @@ impl Lifecycle {
 
     /// Spawns a listener or maintenance task of the engine. The task is not cancelled, so it must watch the engine's
     /// phase and end once that phase is `Retired` or later.
-    pub fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_service(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(task);
     }
 
     /// Spawns a task that accepts clients. The task must end by itself when the engine starts refusing clients.
-    pub fn spawn_acceptor(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_acceptor(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(self.acceptors.track_future(task));
     }
 
     /// Spawns a task that forwards or supports a flow. A reload waits for the task to end, and the engine cancels it in
     /// its final phase, `Stopped`.
-    pub fn spawn_flow(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_flow(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.flows.spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
     }
 
     /// Spawns a task that supports flows for as long as there may be any. Nothing waits for it, and the engine cancels
     /// it in its final phase, `Stopped`.
-    pub fn spawn_background(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_background(&self, task: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(task.with_cancellation_token_owned(self.cancellation.clone()));
     }
 
     /// Spawns a task that kcp sessions need, even while they drain during a reload. The task is not cancelled, so it
     /// must end by itself when the sessions are closed.
-    pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.sessions.spawn(task);
     }
 }
@@ -151,7 +151,7 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (sender, phase) = watch::channel(Phase::Running(Duty::Serving));
         // A closed tracker still accepts tasks, and its `wait` completes whenever it has none.
         let [services, acceptors, flows, sessions] = [(); 4].map(|()| {
@@ -163,12 +163,12 @@ impl Control {
         Self { phase: sender, lifecycle: Lifecycle { phase, cancellation, services, acceptors, flows, sessions } }
     }
 
-    pub fn lifecycle(&self) -> &Lifecycle {
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
         &self.lifecycle
     }
 
     /// Advances to the given reload stage, unless the engine is already past it.
-    pub fn hand_over(&self, next: Duty) {
+    pub(crate) fn hand_over(&self, next: Duty) {
         self.change(|phase| match phase {
             Phase::Running(duty) => Phase::Running(duty.max(next)),
             Phase::Stopping { duty, accepts_flows } => Phase::Stopping { duty: duty.max(next), accepts_flows },
@@ -177,7 +177,7 @@ impl Control {
     }
 
     /// Begins a clean shutdown. Returns false if a shutdown has already begun.
-    pub fn begin_stop(&self) -> bool {
+    pub(crate) fn begin_stop(&self) -> bool {
         self.change(|phase| match phase {
             Phase::Running(duty) => Phase::Stopping { duty, accepts_flows: true },
             stopping => stopping,
@@ -185,7 +185,7 @@ impl Control {
     }
 
     /// Refuses new flows for the rest of a clean shutdown, and waits until every accept loop has ended.
-    pub async fn stop_accepting(&self) {
+    pub(crate) async fn stop_accepting(&self) {
         self.change(|phase| match phase {
             Phase::Stopped => Phase::Stopped,
             _ => Phase::Stopping { duty: phase.duty(), accepts_flows: false },
@@ -193,24 +193,24 @@ impl Control {
         self.lifecycle.acceptors.wait().await;
     }
 
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.change(|_| Phase::Stopped);
         self.lifecycle.cancellation.cancel();
     }
 
-    pub async fn services_ended(&self) {
+    pub(crate) async fn services_ended(&self) {
         self.lifecycle.services.wait().await;
     }
 
-    pub async fn sessions_ended(&self) {
+    pub(crate) async fn sessions_ended(&self) {
         self.lifecycle.sessions.wait().await;
     }
 
-    pub async fn flows_ended(&self) {
+    pub(crate) async fn flows_ended(&self) {
         self.lifecycle.flows.wait().await;
     }
 
-    pub fn has_flows(&self) -> bool {
+    pub(crate) fn has_flows(&self) -> bool {
         !self.lifecycle.flows.is_empty()
     }
 

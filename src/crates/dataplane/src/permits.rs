@@ -20,11 +20,11 @@ pub(crate) struct Permit<K: Ord + Copy> {
 }
 
 impl<K: Ord + Copy> Permits<K> {
-    pub fn new(limit_each: usize, limit_all: usize) -> Arc<Self> {
+    pub(crate) fn new(limit_each: usize, limit_all: usize) -> Arc<Self> {
         Arc::new(Self { taken: Mutex::new((0, BTreeMap::new())), limit_each, limit_all })
     }
 
-    pub fn take(self: &Arc<Self>, key: K) -> Option<Permit<K>> {
+    pub(crate) fn take(self: &Arc<Self>, key: K) -> Option<Permit<K>> {
         let mut taken = lock(&self.taken);
         let (all, by_key) = &mut *taken;
         let each = by_key.get(&key).copied().unwrap_or(0);
@@ -36,19 +36,19 @@ impl<K: Ord + Copy> Permits<K> {
         Some(Permit { permits: self.clone(), key })
     }
 
-    pub fn count(&self, key: &K) -> usize {
+    pub(crate) fn count(&self, key: &K) -> usize {
         lock(&self.taken).1.get(key).copied().unwrap_or(0)
     }
 
-    pub fn sum(&self, counts: impl Fn(&K, usize) -> bool) -> usize {
+    pub(crate) fn sum(&self, counts: impl Fn(&K, usize) -> bool) -> usize {
         lock(&self.taken).1.iter().filter(|(key, count)| counts(key, **count)).map(|(_, count)| count).sum()
     }
 
-    pub fn largest(&self) -> Option<(K, usize)> {
+    pub(crate) fn largest(&self) -> Option<(K, usize)> {
         lock(&self.taken).1.iter().map(|(key, count)| (*key, *count)).max_by_key(|(_, count)| *count)
     }
 
-    pub fn holds(&self, key: &K) -> bool {
+    pub(crate) fn holds(&self, key: &K) -> bool {
         lock(&self.taken).1.contains_key(key)
     }
 }

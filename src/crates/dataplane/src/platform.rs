@@ -74,53 +74,53 @@ pub(crate) struct OpenedWire {
 impl Platform {
     /// Returns whether the TCP proxy and the `tcp` transport are available. They need the kernel's sockets, so a simulation lacks
     /// them.
-    pub fn has_tcp_proxy(&self) -> bool {
+    pub(crate) fn has_tcp_proxy(&self) -> bool {
         matches!(self, Self::Linux)
     }
 
-    pub fn unix(&self) -> UnixTime {
+    pub(crate) fn unix(&self) -> UnixTime {
         match self {
             Self::Linux => SystemClock::new().unix(),
             Self::Simulated(host) => host.unix(),
         }
     }
 
-    pub fn local_addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
+    pub(crate) fn local_addresses(&self) -> io::Result<BTreeSet<IpAddr>> {
         match self {
             Self::Linux => sockets::local_addresses(),
             Self::Simulated(host) => Ok([host.address()].into()),
         }
     }
 
-    pub async fn look_up(&self, name: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
+    pub(crate) async fn look_up(&self, name: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
         match self {
             Self::Linux => look_up_by(name, egress).await,
             Self::Simulated(host) => host.look_up(name),
         }
     }
 
-    pub fn bind(&self, port: u16, mark: u32) -> io::Result<Bound> {
+    pub(crate) fn bind(&self, port: u16, mark: u32) -> io::Result<Bound> {
         match self {
             Self::Linux => sockets::wan_datagrams(port, mark).map(Bound::Linux),
             Self::Simulated(host) => Ok(Bound::Simulated(host.bind(port))),
         }
     }
 
-    pub fn path_mtu(&self, remote: SocketAddr, mark: u32) -> io::Result<u32> {
+    pub(crate) fn path_mtu(&self, remote: SocketAddr, mark: u32) -> io::Result<u32> {
         match self {
             Self::Linux => path_mtu(remote, mark),
             Self::Simulated(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    pub fn create_device(&self) -> io::Result<Device> {
+    pub(crate) fn create_device(&self) -> io::Result<Device> {
         match self {
             Self::Linux => Tun::create(DEVICE_MTU).map(Device::Linux),
             Self::Simulated(host) => Ok(Device::Simulated(host.clone())),
         }
     }
 
-    pub fn open_wire(&self, own_mark: u32) -> io::Result<OpenedWire> {
+    pub(crate) fn open_wire(&self, own_mark: u32) -> io::Result<OpenedWire> {
         match self {
             Self::Linux => {
                 let linux = Arc::new(LinuxWire::open(MarkMask::new(own_mark).ok_or(io::ErrorKind::InvalidInput)?)?);
@@ -131,7 +131,7 @@ impl Platform {
     }
 
     /// Removes what an agent that was an inline server has left in the kernel.
-    pub async fn remove_wire(&self) {
+    pub(crate) async fn remove_wire(&self) {
         match self {
             Self::Linux => {
                 if let Err(e) = self.blocking(wire::remove_all).await {
@@ -142,7 +142,7 @@ impl Platform {
         }
     }
 
-    pub async fn list_flows(
+    pub(crate) async fn list_flows(
         &self,
         mask: Option<MarkMask>,
         is_selected: fn(&Entry) -> bool,
@@ -154,7 +154,7 @@ impl Platform {
     }
 
     /// Runs work that may block. A simulation uses no other thread for it, because it could then not be replayed.
-    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let Self::Linux = self else { return work() };
         match spawn_blocking(work).await.map_err(|e| e.try_into_panic()) {
             Ok(done) => done,
@@ -172,18 +172,18 @@ pub(crate) enum Device {
 
 impl Device {
     /// Returns the name and the index of the device, or fails if it has disappeared.
-    pub fn check(&self) -> io::Result<(String, u32)> {
+    pub(crate) fn check(&self) -> io::Result<(String, u32)> {
         match self {
             Self::Linux(tun) => tun.check().map(|()| (tun.name().to_owned(), tun.index())),
             Self::Simulated(_) => Ok((format!("{NAME_START}0"), SIMULATED_DEVICE_INDEX)),
         }
     }
 
-    pub fn joins_datagrams(&self) -> bool {
+    pub(crate) fn joins_datagrams(&self) -> bool {
         matches!(self, Self::Linux(tun) if tun.joins_datagrams())
     }
 
-    pub async fn readable(&self) -> io::Result<()> {
+    pub(crate) async fn readable(&self) -> io::Result<()> {
         match self {
             Self::Linux(tun) => tun.readable().await?,
             Self::Simulated(host) => host.device_readable().await,
@@ -191,14 +191,14 @@ impl Device {
         Ok(())
     }
 
-    pub fn try_read(&self, mut frame: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn try_read(&self, mut frame: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Linux(tun) => tun.try_read(frame),
             Self::Simulated(host) => io::Write::write(&mut frame, &host.read_frame().ok_or(io::ErrorKind::WouldBlock)?),
         }
     }
 
-    pub fn write(&self, frame: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&self, frame: &[u8]) -> io::Result<()> {
         match self {
             Self::Linux(tun) => tun.write(frame)?,
             Self::Simulated(host) => host.write_frame(frame),

@@ -60,7 +60,7 @@ impl Default for SynQueue {
 
 impl SynQueue {
     /// Queues a client's packet, and returns false if there is no room for it.
-    pub fn push(&self, client: IpAddr, dest: IpAddr, packet: &[u8]) -> bool {
+    pub(crate) fn push(&self, client: IpAddr, dest: IpAddr, packet: &[u8]) -> bool {
         let mut state = lock(&self.state);
         let group = usize::from(state.proven.contains(&client));
         let is_queued = state.groups[group].push(client, dest, packet);
@@ -70,35 +70,35 @@ impl SynQueue {
     }
 
     /// Lets [`Self::reinject_at_once`] use these sockets for as long as they are open.
-    pub fn attach(&self, reinjector: &Arc<Reinjector>) {
+    pub(crate) fn attach(&self, reinjector: &Arc<Reinjector>) {
         lock(&self.state).reinjector = Arc::downgrade(reinjector);
     }
 
     /// Passes a proven client's later segment to the proxy. Returns false if the segment must be queued instead.
-    pub fn reinject_at_once(&self, client: IpAddr, dest: IpAddr, packet: &[u8]) -> bool {
+    pub(crate) fn reinject_at_once(&self, client: IpAddr, dest: IpAddr, packet: &[u8]) -> bool {
         let state = lock(&self.state);
         let reinjector = state.reinjector.upgrade().filter(|_| state.proven.contains(&client));
         drop(state);
         reinjector.is_some_and(|reinjector| reinjector.send(packet, dest).is_ok())
     }
 
-    pub fn pop(&self) -> Option<Segment> {
+    pub(crate) fn pop(&self) -> Option<Segment> {
         let State { groups, turn, .. } = &mut *lock(&self.state);
         *turn ^= 1;
         groups[*turn].pop().or_else(|| groups[*turn ^ 1].pop())
     }
 
     /// Waits until `pop` may return a segment again.
-    pub async fn arrival(&self) {
+    pub(crate) async fn arrival(&self) {
         self.arrived.notified().await;
     }
 
     /// Records that a client has completed a handshake, which shows that its address is not forged.
-    pub fn prove(&self, client: IpAddr) {
+    pub(crate) fn prove(&self, client: IpAddr) {
         lock(&self.state).proven.insert(client);
     }
 
-    pub fn is_proven(&self, client: IpAddr) -> bool {
+    pub(crate) fn is_proven(&self, client: IpAddr) -> bool {
         lock(&self.state).proven.contains(&client)
     }
 }

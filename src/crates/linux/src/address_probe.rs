@@ -23,7 +23,7 @@ const ETHERNET_BYTES: usize = 14;
 const V6_TARGET_AT: usize = ETHERNET_BYTES + 40 + 8;
 
 /// Returns the MAC address of the neighbour that uses `address`, if any responds. `index` and `mac` identify the local interface.
-pub async fn who_has(index: u32, mac: Mac, address: IpAddr) -> io::Result<Option<Mac>> {
+pub(crate) async fn who_has(index: u32, mac: Mac, address: IpAddr) -> io::Result<Option<Mac>> {
     let mut port = Port::of_neighbours(index, Family::of(address))?;
     for _ in 0..PROBES {
         port.send(&probe(mac, address))?;

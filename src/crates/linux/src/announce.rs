@@ -7,7 +7,7 @@ use arctic_host::kernel::Mac;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The fixed start of an ARP packet for IPv4 over Ethernet.
-pub const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
+pub(crate) const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const BROADCAST: Mac = Mac([0xff; 6]);
 /// The multicast MAC address of the all-nodes group `ff02::1`.
 const ALL_NODES: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
@@ -19,7 +19,7 @@ const OPTION_TARGET_MAC: u8 = 2;
 /// Announces `addresses` to an interface's neighbours with gratuitous ARP or neighbour advertisements. A failure is
 /// only logged: an interface that is not running needs no announcement, and its addresses are announced again when it
 /// comes up.
-pub fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
+pub(crate) fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
     if addresses.is_empty() {
         return;
     }
@@ -37,7 +37,7 @@ pub fn send(index: u32, mac: Mac, addresses: &[IpAddr]) {
     }
 }
 
-pub fn ethernet(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
+pub(crate) fn ethernet(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
     [&to.0[..], &from.0, &kind.to_be_bytes()].concat()
 }
 
@@ -46,7 +46,7 @@ fn gratuitous_arp(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
 }
 
 /// Builds a broadcast ARP request for `target` from the address `sender`.
-pub fn arp(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+pub(crate) fn arp(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_ARP);
     frame.extend(ARP);
     frame.extend([0, 1]);
@@ -57,7 +57,7 @@ pub fn arp(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     frame
 }
 
-pub fn unsolicited_advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
+pub(crate) fn unsolicited_advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
     let to = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let head = [NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, FLAG_OVERRIDE, 0, 0, 0];
     let option = [&[OPTION_TARGET_MAC, 1][..], &mac.0].concat();
@@ -65,7 +65,7 @@ pub fn unsolicited_advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
 }
 
 /// Appends an IPv6 neighbour discovery message about `target` to an Ethernet header, and fills in its checksum.
-pub fn neighbour_discovery(
+pub(crate) fn neighbour_discovery(
     mut frame: Vec<u8>,
     from: Ipv6Addr,
     to: Ipv6Addr,

@@ -99,14 +99,14 @@ fn warn_of_unreadable(file: &Path, error: &io::Error) {
 
 /// Returns the name servers that may answer only queries from the Internet provider's own line. Private addresses in the host's
 /// own configuration are left out, because such a server is more likely to be at another site.
-pub fn provider_servers() -> Vec<IpAddr> {
+pub(crate) fn provider_servers() -> Vec<IpAddr> {
     let public = ResolverConfig::read(&RESOLVER_FILES).servers.into_iter().filter(|ip| !is_private(*ip));
     public.chain(ResolverConfig::read(&PROVIDER_FILES).servers).take(2 * MAX_SERVERS).collect()
 }
 
 /// Tests an uplink by querying a unique name that does not exist, and returns whether a name server confirms that. A modem whose
 /// line is dead cannot do so, because it responds only from its cache or with a failure.
-pub async fn responds(mark: u32, uplink: InterfaceId) -> bool {
+pub(crate) async fn responds(mark: u32, uplink: InterfaceId) -> bool {
     let name = format!("arctic-{}.example.com", super::since_boot().as_micros());
     let servers =
         Vec::from_iter(ResolverConfig::read_all().await.servers.into_iter().filter(IpAddr::is_ipv4).take(MAX_SERVERS));
@@ -125,7 +125,7 @@ pub async fn responds(mark: u32, uplink: InterfaceId) -> bool {
 
 /// Queries the upstream DNS servers for the addresses of a host name. Returns `None` if no server returns any.
 /// Without an uplink, the queries follow the routing table.
-pub async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Option<Vec<IpAddr>> {
+pub(crate) async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Option<Vec<IpAddr>> {
     let config = ResolverConfig::read_all().await;
     for name in config.candidates(host) {
         let mut queries = JoinSet::new();

@@ -90,7 +90,7 @@ fn connected(source: Option<IpAddr>, remote: SocketAddr, mark: u32, uplink: Opti
 }
 
 /// Returns the source address that the kernel chooses for `remote`.
-pub fn source_towards(remote: SocketAddr, mark: u32, uplink: Option<InterfaceId>) -> Option<IpAddr> {
+pub(crate) fn source_towards(remote: SocketAddr, mark: u32, uplink: Option<InterfaceId>) -> Option<IpAddr> {
     Some(udp_socket_to(remote, mark, uplink).ok()?.local_addr().ok()?.as_socket()?.ip())
 }
 

@@ -5,14 +5,14 @@
 
 use arctic_host::kernel::KernelError;
 
-pub enum Feature<T> {
+pub(crate) enum Feature<T> {
     Unknown,
     Complete(T),
     Incomplete { found: T, modules: Vec<String> },
 }
 
 impl<T: Clone> Feature<T> {
-    pub fn get(
+    pub(crate) fn get(
         &mut self,
         try_it: impl FnOnce() -> Result<T, KernelError>,
         is_complete: fn(&T) -> bool,
@@ -32,7 +32,7 @@ impl<T: Clone> Feature<T> {
         Ok(found)
     }
 
-    pub fn retry_if_incomplete(&mut self) {
+    pub(crate) fn retry_if_incomplete(&mut self) {
         if matches!(self, Self::Incomplete { .. }) {
             *self = Self::Unknown;
         }

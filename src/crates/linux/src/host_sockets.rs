@@ -24,7 +24,7 @@ const MESSAGE_BYTES: usize = 72;
 
 /// Returns the ports of the listeners that other hosts can reach, except the ephemeral ones of ordinary users. It reads `/proc`, because
 /// routers often lack `inet_diag`.
-pub fn server_ports() -> io::Result<BTreeSet<u16>> {
+pub(crate) fn server_ports() -> io::Result<BTreeSet<u16>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let range: Vec<u16> = range.split_whitespace().filter_map(|port| port.parse().ok()).collect();
     let is_ephemeral = |port: u16| matches!(range[..], [first, last] if (first..=last).contains(&port));

@@ -35,7 +35,7 @@ const ACTION_STOLEN: u32 = 4;
 const INGRESS_REDIRECT: u32 = 3;
 
 /// The way from one client into this host. Dropping it deletes the TAP device with its filter.
-pub struct Ingress {
+pub(crate) struct Ingress {
     tap: File,
     /// The destination and the source of the Ethernet header.
     macs: Vec<u8>,
@@ -43,7 +43,7 @@ pub struct Ingress {
 
 impl Ingress {
     /// Prepares the interface by which plain routing, which `mark` selects, leads to the client.
-    pub fn open(client: IpAddr, mark: u32) -> Result<Self, KernelError> {
+    pub(crate) fn open(client: IpAddr, mark: u32) -> Result<Self, KernelError> {
         let attempted = PREPARING;
         let rtnl = Rtnl::open_strict().map_err(|e| failed(attempted, &e))?;
         let hop = host_routes::next_hop(&rtnl, client, mark)?;
@@ -53,7 +53,7 @@ impl Ingress {
     }
 
     /// Prepares an interface for the packets of any client.
-    pub fn open_on(link: u32) -> Result<Self, KernelError> {
+    pub(crate) fn open_on(link: u32) -> Result<Self, KernelError> {
         Self::create(&Rtnl::open_strict().map_err(|e| failed(PREPARING, &e))?, link, LOCAL_MAC)
     }
 
@@ -74,7 +74,7 @@ impl Ingress {
         Ok(Self { tap, macs: [own_mac, sender_mac].concat() })
     }
 
-    pub fn send(&self, packet: &[u8]) -> std::io::Result<()> {
+    pub(crate) fn send(&self, packet: &[u8]) -> std::io::Result<()> {
         let is_v4 = packet.first().is_some_and(|byte| byte >> 4 == 4);
         let ether_type = if is_v4 { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16;
         (&self.tap).write(&[&self.macs, &ether_type.to_be_bytes()[..], packet].concat()).map(drop)
@@ -82,7 +82,7 @@ impl Ingress {
 }
 
 /// Returns whether a link is such a TAP device, which concerns none of the reconcilers.
-pub fn is_own_device(message: &LinkMessage) -> bool {
+pub(crate) fn is_own_device(message: &LinkMessage) -> bool {
     link::parse_link(message).is_some_and(|(_, link)| link.name.starts_with(NAME_START))
 }
 

@@ -17,7 +17,7 @@ use rtnetlink::{
 use std::net::IpAddr;
 
 /// Creates or updates a service's interface. This implements `kernel::Kernel::set_interface`.
-pub fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelError> {
+pub(crate) fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelError> {
     let name = wanted.name();
     let mut found = find(rtnl, &name)?;
     if let Some((index, link)) = &found {
@@ -48,7 +48,7 @@ pub fn set(rtnl: &Rtnl, wanted: &Interface) -> Result<InterfaceChange, KernelErr
 }
 
 /// Deletes an interface if Arctic created it. This implements `kernel::Kernel::remove_interface`.
-pub fn remove(rtnl: &Rtnl, name: &str) -> Result<(), KernelError> {
+pub(crate) fn remove(rtnl: &Rtnl, name: &str) -> Result<(), KernelError> {
     match find(rtnl, name)?.filter(|(_, link)| link.is_ours()) {
         Some((index, _)) => delete(rtnl, index, name),
         None => Ok(()),

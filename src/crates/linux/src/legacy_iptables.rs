@@ -67,16 +67,16 @@ fn evidence_in(modules: &str, prefix: &str, table: &str) -> Option<Evidence> {
 }
 
 /// Returns whether there is any sign of a filter table.
-pub fn has_filter_table() -> bool {
+pub(crate) fn has_filter_table() -> bool {
     tables().iter().any(|table| table.name == "filter" && table.evidence != Evidence::Unknown)
 }
 
 /// Returns whether rules may change without a trace in [`layouts`].
-pub fn may_change_unseen() -> bool {
+pub(crate) fn may_change_unseen() -> bool {
     tables().iter().any(|table| table.evidence != Evidence::Listed)
 }
 
-pub fn chains() -> Vec<ForeignChain> {
+pub(crate) fn chains() -> Vec<ForeignChain> {
     let mut found = vec![];
     for Table { family, name: table, evidence } in tables() {
         let Some(&(_, priority, hooks)) = TABLES.iter().find(|(name, ..)| *name == table) else { continue };
@@ -94,7 +94,7 @@ pub fn chains() -> Vec<ForeignChain> {
 }
 
 /// Returns the size and layout of each table. The kernel announces no changes, but nearly every one shows here.
-pub fn layouts() -> Vec<Option<[u8; INFO_BYTES]>> {
+pub(crate) fn layouts() -> Vec<Option<[u8; INFO_BYTES]>> {
     // Asking the kernel about a table that is not in use would create it.
     let listed = tables().into_iter().filter(|table| table.evidence == Evidence::Listed);
     listed.map(|table| layout(table.family, &table.name)).collect()

@@ -518,6 +518,6 @@ pub fn open_files_max() -> u64 {
 }
 
 /// Returns the time since boot. Unlike `Instant`, it includes the time for which the host was suspended.
-pub fn since_boot() -> Duration {
+pub(crate) fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }

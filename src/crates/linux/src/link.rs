@@ -10,7 +10,7 @@ use rtnetlink::packet_route::{
 };
 use std::{collections::BTreeSet, path::Path};
 
-pub fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
+pub(crate) fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
     let mut facts = HostFacts::default();
     let links = rtnl.list("reading links", |handle| handle.link().get().execute())?;
     facts.links.extend(links.iter().filter_map(parse_link));
@@ -23,12 +23,12 @@ pub fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
 }
 
 /// Returns every address of the host with the index of its link.
-pub fn addresses(rtnl: &Rtnl) -> Result<impl Iterator<Item = (u32, IpNet)> + use<>, KernelError> {
+pub(crate) fn addresses(rtnl: &Rtnl) -> Result<impl Iterator<Item = (u32, IpNet)> + use<>, KernelError> {
     let listed = rtnl.list("reading addresses", |handle| handle.address().get().execute())?;
     Ok(listed.into_iter().filter_map(|message| parse_address(&message)))
 }
 
-pub fn parse_link(message: &LinkMessage) -> Option<(u32, Link)> {
+pub(crate) fn parse_link(message: &LinkMessage) -> Option<(u32, Link)> {
     let LinkMessage { header, attributes, .. } = message;
     let lossy = |kind| {
         attributes.iter().find_map(|attribute| match attribute {

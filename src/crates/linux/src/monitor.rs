@@ -31,7 +31,7 @@ use tokio::{
 };
 
 /// The tasks that listen for kernel changes. Dropping the monitor stops them.
-pub struct Monitor {
+pub(crate) struct Monitor {
     hints: watch::Sender<Hints>,
     routes: watch::Sender<()>,
     /// The number of transactions in which other programs have changed their nftables rules.
@@ -44,7 +44,7 @@ pub struct Monitor {
 impl Monitor {
     /// Starts listening for netlink notifications about kernel changes. Notifications caused by `sockets` are the
     /// agent's own changes and are ignored.
-    pub fn start(sockets: &Arc<Mutex<Sockets>>) -> io::Result<Self> {
+    pub(crate) fn start(sockets: &Arc<Mutex<Sockets>>) -> io::Result<Self> {
         let (netfilter_port, route_port) = {
             let sockets = lock(sockets);
             (sockets.netfilter.port(), sockets.route.port())
@@ -79,19 +79,19 @@ impl Monitor {
         Ok(Self { hints, routes, foreign_changes, foreign_commits, tasks })
     }
 
-    pub fn route_changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn route_changes(&self) -> watch::Receiver<()> {
         self.routes.subscribe()
     }
 
-    pub fn foreign_changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn foreign_changes(&self) -> watch::Receiver<u64> {
         self.foreign_changes.subscribe()
     }
 
-    pub fn foreign_commits(&self) -> u64 {
+    pub(crate) fn foreign_commits(&self) -> u64 {
         self.foreign_commits.load(Ordering::Relaxed)
     }
 
-    pub fn hints(&self) -> watch::Receiver<Hints> {
+    pub(crate) fn hints(&self) -> watch::Receiver<Hints> {
         self.hints.subscribe()
     }
 }

@@ -46,7 +46,7 @@ static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
 static OWN_MARK: OnceLock<u32> = OnceLock::new();
 
 /// Lets this process query DNS servers directly, bypassing Arctic's routes, when the system's resolver fails.
-pub fn bypass_routes(own_mark: u32) {
+pub(crate) fn bypass_routes(own_mark: u32) {
     OWN_MARK.get_or_init(|| own_mark);
 }
 

@@ -8,14 +8,14 @@ use super::{
 use arctic_host::kernel::KernelError;
 use std::{io, os::fd::AsRawFd};
 
-pub use super::netlink_socket::text;
+pub(crate) use super::netlink_socket::text;
 
-pub const NLM_F_REQUEST: u16 = 0x1;
-pub const NLM_F_ACK: u16 = 0x4;
-pub const NLM_F_DUMP: u16 = 0x300;
-pub const NLM_F_EXCL: u16 = 0x200;
-pub const NLM_F_CREATE: u16 = 0x400;
-pub const NLM_F_APPEND: u16 = 0x800;
+pub(crate) const NLM_F_REQUEST: u16 = 0x1;
+pub(crate) const NLM_F_ACK: u16 = 0x4;
+pub(crate) const NLM_F_DUMP: u16 = 0x300;
+pub(crate) const NLM_F_EXCL: u16 = 0x200;
+pub(crate) const NLM_F_CREATE: u16 = 0x400;
+pub(crate) const NLM_F_APPEND: u16 = 0x800;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_CAPPED: u16 = 0x100;
 const NLM_F_ACK_TLVS: u16 = 0x200;
@@ -94,7 +94,7 @@ impl Writer {
         self.bytes(kind, &value.to_be_bytes());
     }
 
-    pub fn be64(&mut self, kind: u16, value: u64) {
+    pub(crate) fn be64(&mut self, kind: u16, value: u64) {
         self.bytes(kind, &value.to_be_bytes());
     }
 
@@ -117,7 +117,7 @@ impl Writer {
 
 /// Returns the type, without flags, and the value of each netlink attribute in `bytes`. It stops at the first malformed
 /// attribute.
-pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let len = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
         let kind = u16::from_ne_bytes(bytes.get(2..4)?.try_into().ok()?);
@@ -127,7 +127,7 @@ pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-pub fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(k, _)| *k == kind).map(|(_, value)| value)
 }
 
@@ -161,7 +161,7 @@ impl Netlink {
     }
 
     /// Opens a netlink socket that also receives the notifications of the given multicast groups.
-    pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
+    pub(crate) fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         Ok(Self { socket: NetlinkSocket::open_listening(protocol, groups)? })
     }
 
@@ -227,7 +227,7 @@ impl Netlink {
     }
 
     /// Sends a netlink request like `list`, but keeps in memory only the response messages that `keep` selects.
-    pub fn list_where(
+    pub(crate) fn list_where(
         &self,
         kind: u16,
         flags: u16,
@@ -241,7 +241,7 @@ impl Netlink {
     }
 
     /// Like `list`, for a request whose `ENOENT` means that the kernel lacks a module. It then returns `None`.
-    pub fn list_if_supported(
+    pub(crate) fn list_if_supported(
         &self,
         kind: u16,
         flags: u16,
@@ -291,7 +291,7 @@ impl AsRawFd for Netlink {
 }
 
 /// Returns the error in an `NLMSG_ERROR` or `NLMSG_DONE` message, or `None` if its code is 0.
-pub fn parse_error(message: &Message) -> Option<Refusal> {
+pub(crate) fn parse_error(message: &Message) -> Option<Refusal> {
     let code = message.payload.get(..4).and_then(|b| b.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 {
         return None;

@@ -19,19 +19,19 @@ const DATAGRAM_BYTES: usize = 64 << 10;
 /// The maximum number of attempts to read a netlink dump that concurrent changes keep interrupting.
 const DUMP_TRIES: u32 = 8;
 /// The attribute of an extended ACK in which the kernel explains an error.
-pub const NLMSGERR_ATTR_MSG: u16 = 1;
+pub(crate) const NLMSGERR_ATTR_MSG: u16 = 1;
 
 /// A netlink socket. It belongs to the network namespace of the thread that opens it, whichever thread uses it later.
 ///
 /// The kernel handles a request inside `sendmsg`, so the response is already queued when `send` returns and no call
 /// blocks.
-pub struct NetlinkSocket {
+pub(crate) struct NetlinkSocket {
     pub socket: Socket,
     port: u32,
 }
 
 impl NetlinkSocket {
-    pub fn open(protocol: isize) -> io::Result<Self> {
+    pub(crate) fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         let port = socket.bind_auto()?.port_number();
         socket.set_non_blocking(true)?;
@@ -45,7 +45,7 @@ impl NetlinkSocket {
     }
 
     /// Opens a netlink socket that also receives the notifications of the given multicast groups.
-    pub fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
+    pub(crate) fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
         let opened = Self::open(protocol)?;
         for group in groups {
             opened.socket.add_membership(*group)?;
@@ -54,13 +54,13 @@ impl NetlinkSocket {
     }
 
     /// Returns the netlink port that identifies notifications caused by this socket.
-    pub fn port(&self) -> u32 {
+    pub(crate) fn port(&self) -> u32 {
         self.port
     }
 
     /// Returns the next datagram from the netlink socket, if there is one. The error `ENOBUFS` means that notifications
     /// were lost.
-    pub fn receive(&self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
             Ok((len, _)) if len > bytes.len() => {
@@ -72,7 +72,7 @@ impl NetlinkSocket {
         }
     }
 
-    pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn send(&self, bytes: &[u8]) -> io::Result<()> {
         // A rejected batch can leave unread responses, which must not be mistaken for responses to this request.
         while self.receive()?.is_some() {}
         let sent = self.socket.send_to(bytes, &SocketAddr::new(0, 0), 0).map_err(|e| match e.raw_os_error() {
@@ -98,7 +98,7 @@ impl AsRawFd for NetlinkSocket {
 }
 
 /// The outcome of one attempt to list kernel objects with a netlink dump.
-pub enum Dump<T> {
+pub(crate) enum Dump<T> {
     Complete(Vec<T>),
     /// The objects changed during the dump (`NLM_F_DUMP_INTR`), so some may be missing or repeated.
     Interrupted,
@@ -108,7 +108,7 @@ pub enum Dump<T> {
 
 /// Repeats a netlink dump until no concurrent change interrupts it. A table, set or address family that does not exist
 /// has no objects.
-pub fn consistent_dump<T>(
+pub(crate) fn consistent_dump<T>(
     attempted: &str,
     mut dump: impl FnMut() -> io::Result<Dump<T>>,
 ) -> Result<Vec<T>, KernelError> {
@@ -125,14 +125,14 @@ pub fn consistent_dump<T>(
 
 /// Builds the error for a request that the kernel rejected. It quotes the explanation from the extended ACK, if there
 /// is one.
-pub fn refused(attempted: String, errno: i32, explanation: Option<String>) -> KernelError {
+pub(crate) fn refused(attempted: String, errno: i32, explanation: Option<String>) -> KernelError {
     let mut error = KernelError::from_errno(attempted, errno);
     error.reason.extend(explanation.map(|explanation| format!(": {explanation}")));
     error
 }
 
 /// Decodes a string attribute up to its NUL terminator.
-pub fn text(value: &[u8]) -> String {
+pub(crate) fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value.split(|b| *b == 0).next().unwrap_or_default()).into_owned()
 }
 

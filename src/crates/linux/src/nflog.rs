@@ -16,12 +16,12 @@ const INCOMING_INTERFACE: u16 = 4;
 const OUTGOING_INTERFACE: u16 = 5;
 const PAYLOAD: u16 = 9;
 /// How many bytes of each packet nflog copies. That covers the IP and TCP headers with 40 bytes of options each.
-pub const COPY_BYTES: u32 = 160;
+pub(crate) const COPY_BYTES: u32 = 160;
 const MESSAGE_BYTES: u32 = 512;
 const NFGENMSG_BYTES: usize = 4;
 
 /// Makes `netlink` the listener of a group. The kernel allows only one for each group.
-pub fn bind(netlink: &Netlink, group: u16) -> io::Result<()> {
+pub(crate) fn bind(netlink: &Netlink, group: u16) -> io::Result<()> {
     bind_copying(netlink, group, COPY_BYTES)
 }
 
@@ -35,7 +35,7 @@ fn bind_copying(netlink: &Netlink, group: u16, bytes: u32) -> io::Result<()> {
     })
 }
 
-pub fn unbind(netlink: &Netlink, group: u16) -> io::Result<()> {
+pub(crate) fn unbind(netlink: &Netlink, group: u16) -> io::Result<()> {
     configure(netlink, group, |w| w.bytes(1, &[UNBIND]))
 }
 
@@ -50,11 +50,11 @@ fn configure(netlink: &Netlink, group: u16, attributes: impl FnOnce(&mut Writer)
 }
 
 /// The listener of a group whose packets may get lost, because their senders retransmit them. Dropping it leaves the group.
-pub struct Listener(AsyncFd<Netlink>);
+pub(crate) struct Listener(AsyncFd<Netlink>);
 
 impl Listener {
     /// Listens for the first `bytes` of each packet.
-    pub fn open(group: u16, bytes: u32) -> io::Result<Self> {
+    pub(crate) fn open(group: u16, bytes: u32) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         bind_copying(&netlink, group, bytes)?;
         // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
@@ -62,7 +62,7 @@ impl Listener {
     }
 
     /// Waits for the next packets, and applies `parse` to each. This is cancel-safe.
-    pub async fn receive<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Vec<T>> {
+    pub(crate) async fn receive<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Vec<T>> {
         loop {
             let mut ready = self.0.readable().await?;
             match self.0.get_ref().receive() {
@@ -86,7 +86,7 @@ pub struct Logged<'a> {
 }
 
 /// Applies `parse` to each packet in a netlink datagram.
-pub fn parse_packets<T>(datagram: &[u8], parse: impl Fn(Logged<'_>) -> Option<T>) -> Vec<T> {
+pub(crate) fn parse_packets<T>(datagram: &[u8], parse: impl Fn(Logged<'_>) -> Option<T>) -> Vec<T> {
     let logged = messages(datagram).filter(|message| message.kind == (SUBSYSTEM << 8) | PACKET);
     logged
         .filter_map(|message| {

@@ -6,8 +6,8 @@ use std::io::{self, Read};
 use tokio::io::{Interest, unix::AsyncFd};
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
-pub const ETHERTYPE_IPV6: u16 = 0x86dd;
-pub const ETHERTYPE_ARP: u16 = 0x0806;
+pub(crate) const ETHERTYPE_IPV6: u16 = 0x86dd;
+pub(crate) const ETHERTYPE_ARP: u16 = 0x0806;
 /// The size of the largest frame on a link with an MTU of 1,500 bytes.
 const FRAME_MAX_BYTES: usize = 1514;
 
@@ -40,7 +40,7 @@ const fn step(code: u16, jt: u8, jf: u8, k: u32) -> SockFilter {
 }
 
 /// Opens a send-only raw socket on one interface, for which no frames are queued. It needs CAP_NET_RAW.
-pub fn sending(index: u32) -> io::Result<Socket> {
+pub(crate) fn sending(index: u32) -> io::Result<Socket> {
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None)?;
     bind(&socket, index, 0)?;
     Ok(socket)
@@ -58,18 +58,18 @@ fn bind(socket: &Socket, index: u32, protocol: u16) -> io::Result<()> {
 }
 
 /// A raw socket on one interface that implements `kernel::FramePort`.
-pub struct Port {
+pub(crate) struct Port {
     socket: AsyncFd<Socket>,
 }
 
 impl Port {
     /// Opens a raw socket that receives the responses of DHCP servers.
-    pub fn of_dhcp(index: u32) -> io::Result<Self> {
+    pub(crate) fn of_dhcp(index: u32) -> io::Result<Self> {
         Self::open(index, ETHERTYPE_IPV4, &TO_DHCP_CLIENT)
     }
 
     /// Opens a raw socket that receives ARP packets for IPv4, or neighbour advertisements for IPv6.
-    pub fn of_neighbours(index: u32, family: Family) -> io::Result<Self> {
+    pub(crate) fn of_neighbours(index: u32, family: Family) -> io::Result<Self> {
         match family {
             Family::V4 => Self::open(index, ETHERTYPE_ARP, &[step(0x06, 0, 0, u32::MAX)]),
             Family::V6 => Self::open(index, ETHERTYPE_IPV6, &NEIGHBOUR_ADVERTISEMENTS),

@@ -101,7 +101,7 @@ impl Recent {
 /// Connects to `dest` on behalf of a client whose source port is `client`. If that port is privileged (below 1024), the
 /// connection also uses a privileged source port if possible, preferably the same one, as masquerading would. Otherwise
 /// it uses any port.
-pub async fn connect_like<T>(
+pub(crate) async fn connect_like<T>(
     client: u16,
     open: impl Fn() -> io::Result<Socket>,
     dest: SocketAddr,

@@ -194,7 +194,7 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    pub fn open(mark: u32, priority: u32) -> io::Result<Self> {
+    pub(crate) fn open(mark: u32, priority: u32) -> io::Result<Self> {
         let open = |domain| {
             let socket =
                 Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))?;
@@ -209,7 +209,7 @@ impl Sender {
         self.send_packet(&packet(from.ip(), to.ip(), TCP, segment)?, to.ip())
     }
 
-    pub fn send_packet(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
+    pub(crate) fn send_packet(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
         let socket = if to.is_ipv4() { &self.v4 } else { self.v6.as_ref().ok_or(io::ErrorKind::Unsupported)? };
         // The port must be zero, because a raw socket interprets it as a protocol number.
         socket.send_to(packet, &SockAddr::from(SocketAddr::new(to, 0))).map(drop)

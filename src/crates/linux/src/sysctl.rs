@@ -24,13 +24,13 @@ const SO_NETNS_COOKIE: libc::c_int = 71;
 
 /// Sets a sysctl such as `net/ipv4/ip_forward`, unless it already has this value. The error satisfies
 /// `KernelError::is_missing` if the kernel has no such setting.
-pub fn set(key: &str, value: u32) -> Result<(), KernelError> {
+pub(crate) fn set(key: &str, value: u32) -> Result<(), KernelError> {
     if read(key)? == value { Ok(()) } else { write(key, value) }
 }
 
 /// Applies the sysctl settings that Arctic's own interfaces require. A read-only setting causes no error if its current
 /// value already meets the requirement.
-pub fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
+pub(crate) fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
     let mut lacking = vec![];
     let mut refusal = None;
     for (setting, value) in settings {
@@ -49,7 +49,7 @@ pub fn require(settings: &[(HostSetting, u32)]) -> Result<(), KernelError> {
 
 /// Extends a permission error with advice: the `--sysctl` options with which to start the container so that the
 /// read-only settings have the required values.
-pub fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
+pub(crate) fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelError {
     if !e.is_forbidden() {
         return e;
     }
@@ -58,7 +58,7 @@ pub fn with_container_hint(e: KernelError, lacking: &[&HostSetting]) -> KernelEr
 }
 
 /// Writes an optional sysctl setting, and only logs a failure.
-pub fn set_optional(key: &str, value: u32) {
+pub(crate) fn set_optional(key: &str, value: u32) {
     if let Err(e) = set(key, value) {
         tracing::debug!(error = %e, "cannot change an optional sysctl setting; continuing without it");
     }
@@ -76,24 +76,24 @@ fn write(key: &str, value: u32) -> Result<(), KernelError> {
 ///
 /// A full send buffer marks BBR's samples as application-limited. BBR then stays in its startup phase, and keeps
 /// overflowing the queue. A limit other than the kernel's default is the operator's choice, and is kept.
-pub fn raises_send_buffers() -> bool {
+pub(crate) fn raises_send_buffers() -> bool {
     let setting = HostSetting::LargeSendBuffers;
     are_send_buffers_capped()
         && serves(&setting) == Ok(false)
         && fs::OpenOptions::new().write(true).open(path(&setting.key())).is_ok()
 }
 
-pub fn can_turn_off_early_demux() -> bool {
+pub(crate) fn can_turn_off_early_demux() -> bool {
     read(EARLY_DEMUX) == Ok(0) || fs::OpenOptions::new().write(true).open(path(EARLY_DEMUX)).is_ok()
 }
 
 /// Returns the assignment that turns conntrack's counters on again, if another program has turned them off.
-pub fn missing_accounting() -> Option<String> {
+pub(crate) fn missing_accounting() -> Option<String> {
     (read(ACCOUNTING) == Ok(0)).then(|| format!("{ACCOUNTING} = 1"))
 }
 
 /// Returns the names of Arctic's TUN devices.
-pub fn tunnel_devices() -> impl Iterator<Item = String> {
+pub(crate) fn tunnel_devices() -> impl Iterator<Item = String> {
     links_in(V4_LINKS).filter(|link| link.starts_with(tun::NAME_START))
 }
 
@@ -106,7 +106,7 @@ fn serves(setting: &HostSetting) -> Result<bool, KernelError> {
     Ok(setting.is_served_by(read(&setting.key())?.max(of_all)))
 }
 
-pub fn read(key: &str) -> Result<u32, KernelError> {
+pub(crate) fn read(key: &str) -> Result<u32, KernelError> {
     let attempted = || format!("reading {key}");
     let text = fs::read_to_string(path(key)).map_err(|e| failed(attempted(), &e))?;
     text.split_whitespace()
@@ -122,7 +122,7 @@ fn path(key: &str) -> String {
 
 /// Returns the address families whose bridged frames br_netfilter passes to the IP firewall hooks. The set is empty if
 /// the module is not loaded.
-pub fn bridged() -> BTreeSet<Family> {
+pub(crate) fn bridged() -> BTreeSet<Family> {
     let shown = |family: &Family| {
         let name = if *family == Family::V4 { "iptables" } else { "ip6tables" };
         read(&format!("net/bridge/bridge-nf-call-{name}")).is_ok_and(|value| value != 0)
@@ -132,7 +132,7 @@ pub fn bridged() -> BTreeSet<Family> {
 
 /// Returns whether IPv6 is disabled on loopback or on Arctic's TUN device. The kernel then rejects the IPv6 routes that
 /// Arctic's policy routing needs.
-pub fn is_v6_off() -> bool {
+pub(crate) fn is_v6_off() -> bool {
     let needed = |link: &String| link == "lo" || link.starts_with(tun::NAME_START);
     let is_off = |link: String| read(&format!("net/ipv6/conf/{link}/disable_ipv6")).is_ok_and(|value| value != 0);
     links_in(V6_LINKS).filter(needed).any(is_off)
@@ -141,7 +141,7 @@ pub fn is_v6_off() -> bool {
 /// The part of the agent that requires a set of sysctl settings. The requirements are tracked separately, so that a
 /// sysctl is restored only when no part needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NeededBy {
+pub(crate) enum NeededBy {
     Network,
     Tunnel,
     RoutingLock,
@@ -157,7 +157,7 @@ struct Changed {
 /// The sysctl settings that the agent has changed. They are saved in a file, so that an agent that was killed can
 /// restore them on its next run.
 #[derive(Debug, Default)]
-pub struct Sysctls {
+pub(crate) struct Sysctls {
     /// Whether the SYNs of captured connections are forwarded to the TUN device.
     pub forwards_tcp: bool,
     file: Option<PathBuf>,
@@ -190,7 +190,7 @@ struct SavedFile {
 }
 
 impl Sysctls {
-    pub fn saved_in(file: PathBuf) -> Self {
+    pub(crate) fn saved_in(file: PathBuf) -> Self {
         let place = namespace_cookie();
         let SavedFile { changed, turned_on, .. } = match read_file(&file, place) {
             Ok(written) => written,
@@ -206,7 +206,7 @@ impl Sysctls {
 
     /// Applies the sysctl settings that the part of the agent named in `by` needs, and restores those that are no
     /// longer needed. This implements `kernel::Kernel::set_host_settings`.
-    pub fn set(&mut self, by: NeededBy, wanted: BTreeSet<HostSetting>) -> Result<SettingsChange, KernelError> {
+    pub(crate) fn set(&mut self, by: NeededBy, wanted: BTreeSet<HostSetting>) -> Result<SettingsChange, KernelError> {
         self.needed.insert(by, wanted);
         let wanted = self.wanted();
         let mut change = SettingsChange::default();
@@ -240,7 +240,7 @@ impl Sysctls {
 
     /// Reapplies the required sysctl settings in case another program changed them. This implements
     /// `kernel::Kernel::hold_host_settings`.
-    pub fn hold(&mut self) -> Result<SettingsChange, KernelError> {
+    pub(crate) fn hold(&mut self) -> Result<SettingsChange, KernelError> {
         let wanted = self.wanted();
         let mut change = SettingsChange::default();
         self.set_all(&wanted, &mut change)?;
@@ -305,7 +305,7 @@ impl Sysctls {
 
     /// Returns the settings that let the host forward IPv4 and IPv6 without losing the routes that it learns from
     /// router advertisements.
-    pub fn forwarding_settings(&self) -> BTreeSet<HostSetting> {
+    pub(crate) fn forwarding_settings(&self) -> BTreeSet<HostSetting> {
         let v6 = HostSetting::ForwardingV6;
         let mut needed = BTreeSet::from([HostSetting::Forwarding]);
         if read(V6_IS_OFF).is_ok_and(|off| off == 1) {
@@ -320,7 +320,7 @@ impl Sysctls {
 
     /// Reports for which families forwarding is off or was turned on by an agent. This implements
     /// `kernel::Kernel::read_ip_forwarding`.
-    pub fn ip_forwarding(&self) -> IpForwarding {
+    pub(crate) fn ip_forwarding(&self) -> IpForwarding {
         let mut found = IpForwarding { changes: self.forwarding_changes, ..IpForwarding::default() };
         let exists = |family: &Family| *family == Family::V4 || read(V6_IS_OFF).is_ok_and(|off| off == 0);
         for family in Family::BOTH.into_iter().filter(exists) {

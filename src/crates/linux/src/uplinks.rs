@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 const STRICT_FILTER: u8 = 1;
 
-pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelError> {
+pub(crate) fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelError> {
     let mut found = BTreeMap::new();
     for message in rtnl.list("reading links", |handle| handle.link().get().execute())? {
         let Some((index, link)) = link::parse_link(&message) else { continue };
@@ -44,7 +44,7 @@ pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelEr
 }
 
 /// The kernel applies the higher of an interface's `rp_filter` value and that of `all`.
-pub fn has_strict_filter(interface: &str) -> bool {
+pub(crate) fn has_strict_filter(interface: &str) -> bool {
     highest_setting(interface, "rp_filter") == STRICT_FILTER
 }
 

@@ -42,9 +42,9 @@ pub mod usage;
 
 pub use apply::{applied::overridden, confirm::confirming_peers};
 pub use apply::{boot::install_stored_guards, kernel::clear_kernel_state};
+pub(crate) use cluster::gossip::SyncOutcome;
 pub use cluster::sites::{RuleContext, hiding_warnings, inline_addresses_for, publish_policy};
 pub use cluster::{
-    gossip::SyncOutcome,
     invite::Invited,
     join::{AddPeer, Added, examine::Examined},
     lock::{LockOptions, LockView},
@@ -53,8 +53,7 @@ pub use cluster::{
         init::ClusterInit,
         progress::{JOIN_ABANDONED, JOIN_KEPT},
     },
-    sites::{OfferStatus, SeenOffer},
-    view::{ClusterView, PeerHealth},
+    view::PeerHealth,
 };
 pub use diagnostics::doctor::certificate::validity as certificate_validity;
 pub use diagnostics::doctor::gaps::Gaps;
@@ -62,24 +61,25 @@ pub use diagnostics::figures::{PeerFigures, PeerInterval, Transfer, bits_per_s};
 pub use diagnostics::perf::{Load, MeasuredCall};
 pub use diagnostics::{decisions, flows, probe};
 pub use diagnostics::{
-    perf::{Measured, PathPerf, PerfOptions},
+    perf::{Measured, PerfOptions},
     ping::Plane,
 };
+pub(crate) use events::log::EventLog;
 pub use events::{
     audit::AuditEntry,
     history::{History, Numbered},
     kinds::EVENT_TYPES,
-    log::{Event, EventLog},
+    log::Event,
 };
 pub use notifications::{Notifier, Webhook};
 #[cfg(any(test, feature = "test-support"))]
 pub use process::identity::mint as mint_identity;
 pub use process::{
     backup,
-    config::{Config, ConfigError, LogFormat, OnStop, SETTINGS, Sources, is_public_address},
+    config::{Config, ConfigError, LogFormat, SETTINGS, is_public_address},
     data_dir::{DataDirError, check_data_dir, lock_data_dir, made_in},
     handover,
-    identity::{Identity, IdentityError},
+    identity::Identity,
     recovery::RecoveryToken,
     startup::{OldMembers, StartError, check_upgrade, stored_membership},
     supervisor::notify_stopping,
@@ -88,7 +88,7 @@ pub use process::{
 pub use reachability::link::Need;
 pub use reachability::{links::Inbound, switched::Prefixed};
 pub use reachability::{
-    peer_client::{PeerAnswer, PeerRequest, RequestError, SWITCHED_PROTOCOL},
+    peer_client::{PeerAnswer, PeerRequest, SWITCHED_PROTOCOL},
     relay::Purpose as RelayPurpose,
     requests::MAYBE_DONE_HINT,
     switched::Switched,

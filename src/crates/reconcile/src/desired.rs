@@ -210,7 +210,7 @@ impl Marks {
     /// If another program's rule has started to match a service's mark, the service gets a new mark so that the rule
     /// does not take its packets. The new mark must be higher than the old one, which open connections still carry.
     /// Arctic's rules treat a connection as captured only if its mark does not exceed the highest mark in use.
-    pub fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
+    pub(crate) fn assign(&mut self, mask: MarkMask, services: &BTreeSet<ServiceId>) {
         self.by_service.retain(|id, mark| services.contains(id) && mask.services().contains(mark));
         let mut taken: BTreeSet<u32> = self.by_service.values().copied().collect();
         for mark in self.by_service.values_mut().filter(|mark| self.avoided.contains(mark)) {

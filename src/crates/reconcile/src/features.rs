@@ -36,7 +36,7 @@ pub(super) struct Needs {
 }
 
 impl KernelFeatures {
-    pub async fn update(
+    pub(crate) async fn update(
         &mut self,
         kernel: &dyn Kernel,
         lacks: &BTreeSet<Expression>,
@@ -89,12 +89,12 @@ impl KernelFeatures {
         }
     }
 
-    pub fn refuses_rules(&self) -> bool {
+    pub(crate) fn refuses_rules(&self) -> bool {
         matches!(self.trial, Some(Err(_)))
     }
 
     /// Returns a finding for each missing feature, except for the expressions that [`lacking`] describes.
-    pub fn findings(&self, is_target: bool) -> Vec<Finding> {
+    pub(crate) fn findings(&self, is_target: bool) -> Vec<Finding> {
         let Some(trial) = &self.trial else { return vec![] };
         let mut found = Vec::from_iter(trial.as_ref().err().map(refused));
         let mut without_module = |module: &str, effect: &str| {

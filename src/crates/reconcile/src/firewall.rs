@@ -88,7 +88,7 @@ pub async fn install_guards(
 
 /// What another program has done to Arctic's kernel state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Drift {
+pub(crate) enum Drift {
     TablesDeleted,
     TablesChanged,
     PolicyChanged,
@@ -108,14 +108,14 @@ impl fmt::Display for Drift {
 
 /// A summary of the firewall changes in one reconciler pass, for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Applied {
+pub(crate) struct Applied {
     pub policy: PolicyChange,
     pub transactions: u32,
 }
 
 impl Applied {
     /// Returns whether the pass found the policy routing different from what the ruleset `before` had left.
-    pub fn repaired_policy_of(&self, before: &Ruleset) -> bool {
+    pub(crate) fn repaired_policy_of(&self, before: &Ruleset) -> bool {
         let left = PolicyRouting::needed_by(before).items;
         self.policy.added.iter().any(|item| left.contains(item))
             || self.policy.deleted.iter().any(|item| !left.contains(item))
@@ -124,7 +124,7 @@ impl Applied {
 
 /// The firewall state that this agent last wrote to the kernel.
 #[derive(Debug, Default)]
-pub struct Firewall {
+pub(crate) struct Firewall {
     applied: Option<Ruleset>,
     /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
@@ -135,16 +135,16 @@ pub struct Firewall {
 }
 
 impl Firewall {
-    pub fn with_api_port(port: u16) -> Self {
+    pub(crate) fn with_api_port(port: u16) -> Self {
         Self { server_ports: [port].into(), ..Self::default() }
     }
 
-    pub fn applied(&self) -> Option<&Ruleset> {
+    pub(crate) fn applied(&self) -> Option<&Ruleset> {
         self.applied.as_ref()
     }
 
     /// Writes the routing lock that `ruleset` needs, and returns whether that repaired another program's change.
-    pub async fn lock_routing(&mut self, kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<bool, KernelError> {
+    pub(crate) async fn lock_routing(&mut self, kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<bool, KernelError> {
         let before = self.lock.take();
         let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { kernel.read_server_ports().await };
         // If the tunnel's device has disappeared, its rules stay in the lock. Otherwise a reply that arrives through the
@@ -162,7 +162,7 @@ impl Firewall {
     }
 
     /// Installs the tables, and notes that they are applied.
-    pub async fn write_tables(
+    pub(crate) async fn write_tables(
         &mut self,
         kernel: &dyn Kernel,
         ruleset: &Ruleset,
@@ -177,7 +177,7 @@ impl Firewall {
     }
 
     /// Returns how the agent's kernel state differs from what was applied, or `None` if it does not.
-    pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<Drift>, KernelError> {
+    pub(crate) async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<Drift>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
         let tables = *self.fingerprint.get_or_insert_with(|| allowed_to_block(|| kernel.fingerprint(applied)));
@@ -186,13 +186,13 @@ impl Firewall {
 
     /// Returns whether the applied firewall rules still suit the kernel's features and other programs' policy rules,
     /// fwmarks and bridge settings. If not, the rules must be compiled again.
-    pub async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
+    pub(crate) async fn fits(&self, kernel: &dyn Kernel) -> Result<bool, KernelError> {
         let Some(applied) = &self.applied else { return Ok(true) };
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
     /// Removes the nftables rules (`ON_STOP=clear`), but keeps the drop rules and the routing lock of fail-closed services.
-    pub async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
+    pub(crate) async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
         let server_ports = std::mem::take(&mut self.server_ports);
         match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
             Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,

@@ -11,7 +11,7 @@ use arctic_store::{Exclusions, Guards};
 use std::collections::BTreeSet;
 
 /// Returns the id of the service that stands for the held networks. No real id is zero, because it begins with a timestamp.
-pub fn id() -> ServiceId {
+pub(crate) fn id() -> ServiceId {
     ServiceId::from_bytes([0; 16])
 }
 

@@ -63,7 +63,7 @@ pub(super) enum TunnelChange {
 
 impl IpTunnel {
     /// Returns the device that has disappeared, if the rules change to `wanted` while the tunnel is in `state`.
-    pub fn lost(&self, wanted: Option<&Tunnel>, state: &TunnelState) -> Option<Tunnel> {
+    pub(crate) fn lost(&self, wanted: Option<&Tunnel>, state: &TunnelState) -> Option<Tunnel> {
         match (&self.applied, wanted, state) {
             (Some(old), Some(new), _) if old.index != new.index => Some(old.clone()),
             (Some(old), None, TunnelState::Failed(_)) => Some(old.clone()),
@@ -74,7 +74,7 @@ impl IpTunnel {
 
     /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise stops enforcing
     /// the setting, but does not turn it off. Returns how the tunnel has changed since the last call.
-    pub async fn apply(
+    pub(crate) async fn apply(
         &mut self,
         kernel: &dyn Kernel,
         wanted: Option<&Tunnel>,

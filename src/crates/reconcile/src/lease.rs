@@ -35,10 +35,10 @@ const SLEPT_MIN: Duration = Duration::from_secs(30);
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
 /// The address that each service's interface has leased via DHCP.
-pub type Leased = BTreeMap<ServiceId, Ipv4Net>;
+pub(crate) type Leased = BTreeMap<ServiceId, Ipv4Net>;
 
 /// The running DHCP clients of service interfaces.
-pub struct Leases {
+pub(crate) struct Leases {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
     rng: Rng,
@@ -55,21 +55,21 @@ struct Running {
 }
 
 impl Leases {
-    pub fn new(kernel: Arc<dyn Kernel>, clock: Arc<dyn Clock>, rng: Rng) -> Self {
+    pub(crate) fn new(kernel: Arc<dyn Kernel>, clock: Arc<dyn Clock>, rng: Rng) -> Self {
         Self { kernel, clock, rng, leased: watch::Sender::default(), running: BTreeMap::new() }
     }
 
     /// Returns a watch that changes whenever a service interface gains or loses a DHCP lease.
-    pub fn watch(&self) -> watch::Receiver<Leased> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Leased> {
         self.leased.subscribe()
     }
 
-    pub fn address_of(&self, service: ServiceId) -> Option<IpNet> {
+    pub(crate) fn address_of(&self, service: ServiceId) -> Option<IpNet> {
         self.leased.borrow().get(&service).copied().map(IpNet::V4)
     }
 
     /// Releases the DHCP leases of all services except `wanted`. Call it while their interfaces still exist.
-    pub async fn keep(&mut self, wanted: &BTreeSet<ServiceId>) {
+    pub(crate) async fn keep(&mut self, wanted: &BTreeSet<ServiceId>) {
         let ended: Vec<ServiceId> = self.running.keys().filter(|id| !wanted.contains(id)).copied().collect();
         for service in ended {
             if let Some(Running { stop, task, .. }) = self.running.remove(&service) {
@@ -81,14 +81,14 @@ impl Leases {
     }
 
     /// Tells a service's DHCP client that another device is using the leased address.
-    pub fn decline(&self, service: ServiceId, address: IpAddr) {
+    pub(crate) fn decline(&self, service: ServiceId, address: IpAddr) {
         if let (Some(running), IpAddr::V4(v4)) = (self.running.get(&service), address) {
             running.declined.send_replace(Some(v4));
         }
     }
 
     /// Starts a DHCP client for each service in `wanted` that does not have one yet.
-    pub fn begin(&mut self, wanted: &BTreeSet<ServiceId>) {
+    pub(crate) fn begin(&mut self, wanted: &BTreeSet<ServiceId>) {
         for service in wanted {
             if !self.running.contains_key(service) {
                 let stop = CancellationToken::new();

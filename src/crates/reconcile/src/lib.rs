@@ -56,17 +56,21 @@ mod tests;
 
 pub use bindings::bound_to_tunnel;
 pub use capture::CaptureSetting;
-pub use desired::{Compiled, Desired, Marks, RouteSet, Skipped, TARGET_UNREACHABLE, compile};
+pub(crate) use desired::RouteSet;
+pub use desired::{Compiled, Desired, Marks, Skipped, TARGET_UNREACHABLE, compile};
 pub use effect::Effect;
 pub use features::{ESSENTIAL_FEATURE, OPTIONAL_FEATURE, examine_kernel, lacking};
 pub use firewall::install_guards;
 pub use firewall::{install_tables, shrunk};
-pub use held::{id as held_service_id, stored_ruleset};
-pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};
+pub(crate) use held::id as held_service_id;
+pub use held::stored_ruleset;
+pub use network::remove_interfaces;
+#[cfg(test)]
+pub(crate) use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces};
 pub use pace::Pace;
 pub use plain_flows::{describe_escaped, plain_connections};
 pub use run::{Reconcile, Settings};
 pub use source::{Change, Source, StoreSource};
 pub use status::PAUSED;
-pub use status::{Condition, ConditionStatus, InterfaceFacts, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};
+pub use status::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};
 pub use tproxy::{EngineState, Publisher};

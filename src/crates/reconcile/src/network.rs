@@ -22,7 +22,7 @@ use std::{
 
 /// The requirements for one service's interface on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InterfaceSpec {
+pub(crate) struct InterfaceSpec {
     pub service: ServiceId,
     /// Whether the service interface should be up. It is kept but set down while the license is suspended or missing,
     /// or while another agent uses this peer's identity.
@@ -60,14 +60,14 @@ impl InterfaceSpec {
 /// One step of the plan that brings the service interfaces to their desired state. Steps run in order, and each
 /// concerns one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum InterfaceStep {
+pub(crate) enum InterfaceStep {
     /// Removes the service interface with this name.
     Remove(String),
     Set(Interface),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct InterfacePlan {
+pub(crate) struct InterfacePlan {
     pub steps: Vec<InterfaceStep>,
     /// The service interfaces that the host should have after all steps of the plan have run.
     pub wanted: BTreeMap<ServiceId, Interface>,
@@ -75,7 +75,7 @@ pub struct InterfacePlan {
 }
 
 /// Returns the service interfaces that `desired` requires, and the services whose interface the license does not allow.
-pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
+pub(crate) fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<ServiceId, Skipped>) {
     let here = |s: &&Service| s.body.requires_interface && Some(s.body.source_peer_id) == desired.local;
     let here = desired.services.iter().filter(here);
     // Interfaces are kept while the license is suspended or missing.
@@ -94,7 +94,7 @@ pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<Servi
 
 /// Plans the steps that change the service interfaces of `host` to match `specs`. `parent` is the `PARENT_INTERFACE`
 /// setting, and `default_link` is the index of the link that has the default route.
-pub fn plan_interfaces(
+pub(crate) fn plan_interfaces(
     specs: &[InterfaceSpec],
     host: &HostFacts,
     default_link: Option<u32>,
@@ -220,7 +220,7 @@ fn nets(spec: &InterfaceSpec) -> String {
 
 /// The outcome of one reconciliation of the service interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct InterfaceOutcome {
+pub(crate) struct InterfaceOutcome {
     /// One log line for each change that the `network` reconciler made.
     pub lines: Vec<String>,
     /// The service interfaces that were restored after something else had changed them.
@@ -238,14 +238,14 @@ pub struct InterfaceOutcome {
 
 /// The service interfaces that this agent last applied.
 #[derive(Debug, Default)]
-pub struct Network {
+pub(crate) struct Network {
     applied: BTreeMap<ServiceId, Interface>,
 }
 
 impl Network {
     /// Brings the service interfaces to their desired state. A kernel error for one interface does not block the
     /// others.
-    pub async fn work(
+    pub(crate) async fn work(
         &mut self,
         kernel: &dyn Kernel,
         leases: &mut Leases,
@@ -337,7 +337,7 @@ impl Network {
     }
 
     /// Removes every interface that Arctic owns and restores the host settings (`ON_STOP=clear`).
-    pub async fn clear(
+    pub(crate) async fn clear(
         &mut self,
         kernel: &dyn Kernel,
         leases: &mut Leases,

@@ -67,21 +67,21 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub fn note(&mut self, change: Change, coalesce: Duration, now: Instant) {
+    pub(crate) fn note(&mut self, change: Change, coalesce: Duration, now: Instant) {
         let soonest = now + coalesce;
         let due = self.resting_until.map_or(soonest, |rested| rested.max(soonest));
         let (due, noted) = self.due.unwrap_or((due, change));
         self.due = Some((due, if change == Change::Asked { change } else { noted }));
     }
-    pub fn due_at(&self) -> Option<Instant> {
+    pub(crate) fn due_at(&self) -> Option<Instant> {
         self.due.map(|(at, _)| at)
     }
     /// Removes and returns the change that awaits a reconciler pass, if there is one.
-    pub fn take(&mut self) -> Option<Change> {
+    pub(crate) fn take(&mut self) -> Option<Change> {
         self.due.take().map(|(_, change)| change)
     }
     /// Starts the pause that follows a reconciler pass that a change triggered.
-    pub fn passed(&mut self, took: Duration, longest: Duration, now: Instant) {
+    pub(crate) fn passed(&mut self, took: Duration, longest: Duration, now: Instant) {
         self.resting_until = Some(now + took.saturating_mul(REST_FACTOR).min(longest));
     }
 }
@@ -95,11 +95,11 @@ pub(super) struct LinkChecks {
 }
 
 impl LinkChecks {
-    pub fn ask(&mut self, apart: Duration) {
+    pub(crate) fn ask(&mut self, apart: Duration) {
         let soonest = self.last.map_or_else(Instant::now, |last| Instant::now().max(last + apart));
         self.due.get_or_insert(soonest);
     }
-    pub fn done(&mut self) {
+    pub(crate) fn done(&mut self) {
         *self = Self { last: Some(Instant::now()), due: None };
     }
 }

@@ -84,13 +84,13 @@ pub(super) struct PlainFlows {
 
 impl PlainFlows {
     /// Returns whether the last call of [`Self::follow`] was for these rules.
-    pub fn follows(&self, ruleset: &Ruleset) -> bool {
+    pub(crate) fn follows(&self, ruleset: &Ruleset) -> bool {
         self.coverage.as_ref().is_some_and(|known| known.ruleset == *ruleset)
     }
 
     /// Records that new rules are installed. Of the open flows that bypass them, it takes datagram flows and fail-closed
     /// connections away from plain routing. The other TCP connections may stay there, and are remembered in `older`.
-    pub async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
+    pub(crate) async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
         let coverage = Arc::new(coverage);
         let before = self.coverage.clone();
         let rerouted = if before.is_none() { reroute_offloaded(kernel, &coverage).await } else { Ok(()) };
@@ -110,7 +110,7 @@ impl PlainFlows {
 
     /// Ends or recaptures the flows that took plain routing while the rules were damaged, and returns how many TCP connections
     /// had left unencrypted. Fail-closed ones are not counted, because the drop rules or the routing lock stopped them.
-    pub async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
+    pub(crate) async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
         let Some(coverage) = &self.coverage else { return Ok(0) };
         let rerouted = reroute_offloaded(kernel, coverage).await;
         let found = bypassing(kernel, coverage).await?;

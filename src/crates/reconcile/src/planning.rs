@@ -91,7 +91,7 @@ pub(super) enum Step {
 }
 
 impl Plan {
-    pub fn new(observed: &Observed, previous: &Previous<'_>, rewrite: Rewrite) -> Self {
+    pub(crate) fn new(observed: &Observed, previous: &Previous<'_>, rewrite: Rewrite) -> Self {
         let mut marks = previous.marks.clone();
         let mut compiled = compile_services(observed, &mut marks);
         let mut conflicts = neighbours::complete(&mut compiled, &observed.neighbours, observed.desired.local);

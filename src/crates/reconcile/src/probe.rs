@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// The addresses and the gateway to probe for one service interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProbeRequest {
+pub(crate) struct ProbeRequest {
     /// The name of the service's interface.
     pub interface: String,
     pub parent: String,
@@ -33,7 +33,7 @@ pub struct ProbeRequest {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ProbeResult {
+pub(crate) struct ProbeResult {
     pub free: BTreeSet<IpAddr>,
     pub held: BTreeMap<IpAddr, Mac>,
     /// The gateway's address if the gateway responds to the parent interface but not to the service's interface, which
@@ -43,27 +43,27 @@ pub struct ProbeResult {
     pub failure: Option<KernelError>,
 }
 
-pub type ProbeResults = BTreeMap<ServiceId, (ProbeRequest, ProbeResult)>;
+pub(crate) type ProbeResults = BTreeMap<ServiceId, (ProbeRequest, ProbeResult)>;
 
-pub struct Probes {
+pub(crate) struct Probes {
     kernel: Arc<dyn Kernel>,
     results: watch::Sender<ProbeResults>,
     running: BTreeMap<ServiceId, (ProbeRequest, JoinHandle<()>)>,
 }
 
 impl Probes {
-    pub fn new(kernel: Arc<dyn Kernel>) -> Self {
+    pub(crate) fn new(kernel: Arc<dyn Kernel>) -> Self {
         Self { kernel, results: watch::Sender::default(), running: BTreeMap::new() }
     }
 
     /// Returns a watch that changes with every new result of an address conflict probe.
-    pub fn watch(&self) -> watch::Receiver<ProbeResults> {
+    pub(crate) fn watch(&self) -> watch::Receiver<ProbeResults> {
         self.results.subscribe()
     }
 
     /// Returns the latest result of a service's address conflict probe. The result is empty if no probe has finished
     /// yet, or if the latest result belongs to a probe request that differs from `request`.
-    pub fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
+    pub(crate) fn result(&self, service: ServiceId, request: &ProbeRequest) -> ProbeResult {
         let results = self.results.borrow();
         results
             .get(&service)
@@ -73,7 +73,7 @@ impl Probes {
     }
 
     /// Starts the given address conflict probes and cancels all others.
-    pub fn ask(&mut self, requests: BTreeMap<ServiceId, ProbeRequest>) {
+    pub(crate) fn ask(&mut self, requests: BTreeMap<ServiceId, ProbeRequest>) {
         self.running.retain(|service, (running, task)| {
             let goes_on = requests.get(service) == Some(running);
             if !goes_on {

@@ -16,7 +16,7 @@ pub(super) use log;
 
 /// Tracks and logs the status of one reconciler. A failure or a skipped object is logged only when its reason changes.
 #[derive(Debug)]
-pub struct Report {
+pub(crate) struct Report {
     reconciler: Reconciler,
     pub status: ReconcilerStatus,
     skipped: BTreeMap<String, String>,
@@ -24,30 +24,30 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(reconciler: Reconciler) -> Self {
+    pub(crate) fn new(reconciler: Reconciler) -> Self {
         Self { reconciler, status: ReconcilerStatus::default(), skipped: BTreeMap::new(), degraded: BTreeMap::new() }
     }
 
-    pub fn info(&self, text: &str) {
+    pub(crate) fn info(&self, text: &str) {
         log!(info, self.reconciler, text);
     }
 
-    pub fn debug(&self, text: &str) {
+    pub(crate) fn debug(&self, text: &str) {
         log!(debug, self.reconciler, text);
     }
 
-    pub fn warn(&self, text: &str) {
+    pub(crate) fn warn(&self, text: &str) {
         log!(warn, self.reconciler, text);
     }
 
     /// Counts and logs the repair of kernel state that something else had changed.
-    pub fn repaired(&mut self, text: &str) {
+    pub(crate) fn repaired(&mut self, text: &str) {
         self.status.drift_repairs += 1;
         let event = "drift.repaired";
         log!(warn, self.reconciler, format_args!("{event}: {text}"), event);
     }
 
-    pub fn failure(&mut self, reason: &str) {
+    pub(crate) fn failure(&mut self, reason: &str) {
         if self.status.failure.as_deref() != Some(reason) {
             self.warn(&format!("failed, so the last good state stays in place: {reason}"));
             self.status.failure = Some(reason.to_owned());
@@ -55,7 +55,7 @@ impl Report {
     }
 
     /// Records the outcome of a finished reconciler pass.
-    pub fn passed(&mut self, outcome: Result<(), &str>, at: UnixTime, took_ms: u64) {
+    pub(crate) fn passed(&mut self, outcome: Result<(), &str>, at: UnixTime, took_ms: u64) {
         self.status.passes += 1;
         self.status.last_pass_ms = took_ms;
         if let Err(reason) = outcome {
@@ -69,13 +69,13 @@ impl Report {
     }
 
     /// Replaces the set of objects that this reconciler skips and the reasons for that, and logs the differences.
-    pub fn skipped(&mut self, now: BTreeMap<String, String>) {
+    pub(crate) fn skipped(&mut self, now: BTreeMap<String, String>) {
         self.log_changes("skipped", &self.skipped, &now);
         self.skipped = now;
     }
 
     /// Replaces the set of objects that are applied but do not work as they should, and logs the differences.
-    pub fn degraded(&mut self, now: BTreeMap<String, String>) {
+    pub(crate) fn degraded(&mut self, now: BTreeMap<String, String>) {
         self.log_changes("degraded", &self.degraded, &now);
         self.degraded = now;
     }

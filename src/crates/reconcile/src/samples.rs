@@ -271,14 +271,14 @@ impl Gateway {
     }
 
     /// Returns the SYN of a client on `from` whose TCP travels as packets.
-    pub fn connection_as_packets(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
+    pub(crate) fn connection_as_packets(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
         let syn = traffic.packet(TCP, from.clone(), self.tunnel.clone());
         let marked = syn.map(|syn| SamplePacket { mark: self.mask.tunnel(1), ..syn });
         Vec::from_iter(marked.map(|syn| Need::new(Leg::IntoTunnel, SampleStage::First, syn)))
     }
 
     /// Returns the SYN of a client on `from` as the firewall would see it under plain routing, leaving by an uplink.
-    pub fn plain_connection(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
+    pub(crate) fn plain_connection(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
         let syn = traffic.packet(TCP, from.clone(), self.interfaces(&[Role::Uplink]));
         Vec::from_iter(syn.map(|syn| Need::new(Leg::IntoTunnel, SampleStage::First, syn)))
     }

@@ -32,7 +32,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub fn open(path: &Path, findings: Findings) -> Result<Self, StoreError> {
+    pub(crate) fn open(path: &Path, findings: Findings) -> Result<Self, StoreError> {
         let (writer, reader) = match migrate::open(path) {
             Ok(writer) => (Some(writer), migrate::open_reader(path)?),
             Err(e) if e.disk_refused().is_some() && path.exists() => {
@@ -68,7 +68,10 @@ impl Disk {
 
     /// Runs a database write and returns whether it changed anything. The outcome also updates the findings about the
     /// disk.
-    pub fn write(&mut self, f: impl FnOnce(&mut Connection) -> rusqlite::Result<bool>) -> Result<bool, StoreError> {
+    pub(crate) fn write(
+        &mut self,
+        f: impl FnOnce(&mut Connection) -> rusqlite::Result<bool>,
+    ) -> Result<bool, StoreError> {
         let written = match self.writer() {
             Ok(writer) => f(writer).map_err(|e| {
                 if e.sqlite_error_code() == Some(ErrorCode::ReadOnly) {
@@ -130,7 +133,7 @@ impl Disk {
 
     /// Checkpoints and truncates the write-ahead log, and returns whether that succeeded. The checkpoint writes to the
     /// disk, so a success also clears the `doctor` finding about earlier failed writes.
-    pub fn settle(&mut self) -> bool {
+    pub(crate) fn settle(&mut self) -> bool {
         matches!(self.write(|writer| log::empty(writer)), Ok(true))
     }
 

@@ -132,7 +132,7 @@ impl Store {
 }
 
 impl GroupCommit {
-    pub fn new(disk: Disk) -> Self {
+    pub(crate) fn new(disk: Disk) -> Self {
         let (queue, revision) = (Mutex::default(), watch::Sender::default());
         Self {
             disk: Mutex::new(disk),
@@ -203,7 +203,7 @@ impl GroupCommit {
         }
     }
 
-    pub fn disk(&self) -> MutexGuard<'_, Disk> {
+    pub(crate) fn disk(&self) -> MutexGuard<'_, Disk> {
         lock(&self.disk)
     }
 

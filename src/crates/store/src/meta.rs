@@ -88,7 +88,7 @@ impl View<'_> {
     }
 
     /// Returns the options, such as traffic classes, that the services of [`Self::pending_confirm`] had before the change.
-    pub fn kept_classes(&self) -> Result<OptionsByService, StoreError> {
+    pub(crate) fn kept_classes(&self) -> Result<OptionsByService, StoreError> {
         Ok(self.meta::<Option<KeptClasses>>(PENDING_CONFIRM)?.flatten().unwrap_or_default().classes)
     }
 

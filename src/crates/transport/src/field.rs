@@ -15,11 +15,11 @@ use std::sync::{
 /// The table is built only after the plain engine has processed this many chunks of 64 bytes.
 const PLAIN_CHUNKS: usize = 1 << 18;
 
-pub struct Field;
+pub(crate) struct Field;
 
-pub type Encoder = DefaultRateEncoder<Field>;
+pub(crate) type Encoder = DefaultRateEncoder<Field>;
 
-pub fn encoder(originals: usize, parities: usize, bytes: usize) -> Option<Encoder> {
+pub(crate) fn encoder(originals: usize, parities: usize, bytes: usize) -> Option<Encoder> {
     Encoder::new(originals, parities, bytes, Field, None).ok()
 }
 

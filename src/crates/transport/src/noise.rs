@@ -11,7 +11,7 @@ use snow::{
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
-pub const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = 32;
 pub type StaticKey = [u8; KEY_BYTES];
 /// The size of the authentication tag that follows a ciphertext.
 pub const TAG_BYTES: usize = 16;
@@ -64,7 +64,7 @@ impl Keys {
     }
 
     /// Encrypts `out[start..]` in place and appends the authentication tag.
-    pub fn seal_from(&self, start: usize, number: u64, out: &mut Vec<u8>) {
+    pub(crate) fn seal_from(&self, start: usize, number: u64, out: &mut Vec<u8>) {
         let tag = self.sealing.seal_in_place_separate_tag((self.nonce)(number), Aad::empty(), &mut out[start..]);
         out.extend_from_slice(tag.expect("a packet is far below the cipher's limit").as_ref());
     }
@@ -74,11 +74,6 @@ impl Keys {
         let (text, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
         out.resize(text.len(), 0);
         self.opening.open_separate_gather((self.nonce)(number), Aad::empty(), text, tag, out).ok()
-    }
-
-    /// Decrypts a payload in place. The ciphertext is overwritten even if authentication fails.
-    pub fn open_in_place<'a>(&self, number: u64, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
-        self.opening.open_in_place((self.nonce)(number), Aad::empty(), sealed).ok()
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub fn spend(&mut self, wait: Wait, time: Duration) {
+    pub(crate) fn spend(&mut self, wait: Wait, time: Duration) {
         self.total.times.spend(wait, time);
 
         if time < PERIOD {
@@ -50,7 +50,7 @@ impl Ledger {
     }
 
     /// Records a response of the server. It counts in full, because the mean response time is computed from it.
-    pub fn spend_on_response(&mut self, time: Duration) {
+    pub(crate) fn spend_on_response(&mut self, time: Duration) {
         if time >= PERIOD {
             self.current = Period::default();
             self.previous = Period::default();
@@ -62,7 +62,7 @@ impl Ledger {
         }
     }
 
-    pub fn count(&mut self, now: Mono, round_trip: Duration, sent: u64, received: u64) {
+    pub(crate) fn count(&mut self, now: Mono, round_trip: Duration, sent: u64, received: u64) {
         if now >= self.round_ends_at {
             self.round_ends_at = now + round_trip;
             self.round_bytes = 0;
@@ -77,14 +77,14 @@ impl Ledger {
     }
 
     /// Begins a new period if one is due, and returns the times that no earlier call has returned.
-    pub fn settle(&mut self) -> WaitTimes {
+    pub(crate) fn settle(&mut self) -> WaitTimes {
         if self.current.times.total() >= PERIOD {
             self.previous = take(&mut self.current);
         }
         take(&mut self.unsettled)
     }
 
-    pub fn recent(&self) -> Period {
+    pub(crate) fn recent(&self) -> Period {
         let mut recent = self.previous;
         recent.times += self.current.times;
         recent.sent += self.current.sent;

@@ -35,7 +35,7 @@ pub(crate) struct Pace {
 impl Pace {
     /// Records data from the program. `pause` is the time for which it has chosen not to send, and `lag` the time since data
     /// last moved in either direction.
-    pub fn handle_send(&mut self, now: Mono, bytes: u64, pause: Duration, lag: Duration) {
+    pub(crate) fn handle_send(&mut self, now: Mono, bytes: u64, pause: Duration, lag: Duration) {
         if pause >= PAUSE_MIN {
             let beat = Beat { interval: now - self.burst_at, bytes: self.burst_bytes, lag };
             self.weigh(beat);
@@ -47,7 +47,7 @@ impl Pace {
     }
 
     /// Returns whether the program follows a clock, and has not stopped.
-    pub fn is_kept(&self, now: Mono) -> bool {
+    pub(crate) fn is_kept(&self, now: Mono) -> bool {
         self.lead >= LEAD_MIN && now - self.burst_at < 3 * self.previous.interval
     }
 

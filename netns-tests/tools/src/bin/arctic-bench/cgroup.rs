@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 /// A new cgroup. Drop it after its processes have ended.
-pub struct MemoryLimit {
+pub(crate) struct MemoryLimit {
     pub directory: PathBuf,
     usage_files: &'static [&'static str],
 }
 
 impl MemoryLimit {
-    pub fn new(name: &str, bytes: u64) -> Result<Self> {
+    pub(crate) fn new(name: &str, bytes: u64) -> Result<Self> {
         let (root, groups) = (Path::new("/sys/fs/cgroup"), fs::read_to_string("/proc/self/cgroup")?);
         // Version 1 counts sockets apart. Version 2 allows no limit below a cgroup that has processes.
         let (parent, limit_files, usage_files): (_, &[&str], &[&str]) =
@@ -34,7 +34,7 @@ impl MemoryLimit {
     }
 
     /// Returns the memory in use, including that of sockets.
-    pub fn used_bytes(&self) -> Result<u64> {
+    pub(crate) fn used_bytes(&self) -> Result<u64> {
         let read = |file| Ok(fs::read_to_string(self.directory.join(file))?.trim().parse::<u64>()?);
         self.usage_files.iter().map(read).sum()
     }

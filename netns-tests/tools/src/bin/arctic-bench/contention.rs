@@ -37,14 +37,14 @@ impl Times {
 }
 
 /// The scheduler statistics of the WAN emulator and of the gateways' programs at one instant.
-pub struct Sample {
+pub(crate) struct Sample {
     at: Instant,
     emulator: Times,
     threads: BTreeMap<PathBuf, Times>,
 }
 
 impl Sample {
-    pub fn take(wan: &Wan, processes: &[u32]) -> Result<Sample> {
+    pub(crate) fn take(wan: &Wan, processes: &[u32]) -> Result<Sample> {
         let emulator = Times::of(Path::new(&format!("/proc/self/task/{}", wan.thread_id())))?;
         let mut threads = BTreeMap::new();
         for process in processes {
@@ -56,7 +56,7 @@ impl Sample {
     }
 
     /// Returns how close the processors came to limiting the measurement since `before`. From 1 on, they limited it.
-    pub fn contention_since(&self, before: &Sample) -> f64 {
+    pub(crate) fn contention_since(&self, before: &Sample) -> f64 {
         let earlier = |thread| before.threads.get(thread).copied().unwrap_or_default();
         let threads = self.threads.iter().map(|(thread, times)| times.busy().saturating_sub(earlier(thread).busy()));
         let busiest = threads.fold(self.emulator.busy() - before.emulator.busy(), Duration::max);

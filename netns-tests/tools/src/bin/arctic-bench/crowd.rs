@@ -32,12 +32,12 @@ const fn client(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 71, 1, host)
 }
 
-pub fn run(sites: &TwoSites) -> Result<Latency> {
+pub(crate) fn run(sites: &TwoSites) -> Result<Latency> {
     with_server(sites, ask_all()).map(Latency::of)
 }
 
 /// Returns how many connections complete in a second if each client opens its next one at once (closed loop).
-pub fn peak_rate(sites: &TwoSites) -> Result<f64> {
+pub(crate) fn peak_rate(sites: &TwoSites) -> Result<f64> {
     with_server(sites, async {
         let (start, mut clients) = (Instant::now(), JoinSet::new());
         for first in 0..PEAK_CLIENTS {

@@ -21,7 +21,7 @@ const TITLES: [&str; 3] = ["queue of 0.15 BDP", "queue of 1 BDP", "queue of 4 BD
 const WINDOW: Duration = Duration::from_secs(20);
 const SETTLED: Duration = Duration::from_secs(5);
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     if plan.has(Measure::Neighbours) {
         neighbours::run(plan, plan.methods(link), verdicts);
     }

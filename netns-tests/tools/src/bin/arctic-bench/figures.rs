@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::latency::Latency;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Figure {
+pub(crate) enum Figure {
     One,
     OneSecondHalf,
     Four,
@@ -53,7 +53,7 @@ pub enum Figure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Load {
+pub(crate) enum Load {
     /// The latency of new connections that are opened at the given rate per second.
     New(u32),
     Kept,
@@ -63,7 +63,7 @@ pub enum Load {
 impl Figure {
     /// Returns true if this benchmark figure is a throughput, where higher is better. For all other figures
     /// whose table names the best rival, lower is better.
-    pub fn is_throughput(self) -> bool {
+    pub(crate) fn is_throughput(self) -> bool {
         use Figure::*;
         matches!(
             self,
@@ -81,7 +81,7 @@ impl Figure {
 }
 
 impl Load {
-    pub fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         match self {
             Load::New(rate) => format!("{rate} new conn/s"),
             Load::Kept => "open conn".to_owned(),
@@ -91,59 +91,59 @@ impl Load {
 }
 
 #[derive(Default)]
-pub struct Figures(BTreeMap<Figure, Runs>);
+pub(crate) struct Figures(BTreeMap<Figure, Runs>);
 
 impl Figures {
-    pub fn add(&mut self, figure: Figure, value: f64) {
+    pub(crate) fn add(&mut self, figure: Figure, value: f64) {
         self.0.entry(figure).or_default().add(value);
     }
 
-    pub fn merge(&mut self, other: Figures) {
+    pub(crate) fn merge(&mut self, other: Figures) {
         for (figure, Runs(values)) in other.0 {
             values.into_iter().for_each(|value| self.add(figure, value));
         }
     }
 
-    pub fn add_latency(&mut self, load: Load, latency: Latency) {
+    pub(crate) fn add_latency(&mut self, load: Load, latency: Latency) {
         self.add(Figure::P50(load), latency.p50);
         self.add(Figure::P99(load), latency.p99);
         self.keep_max(Figure::Unanswered(load), latency.failed as f64);
     }
 
-    pub fn keep_max(&mut self, figure: Figure, value: f64) {
+    pub(crate) fn keep_max(&mut self, figure: Figure, value: f64) {
         let most = self.median(figure).map_or(value, |before| before.max(value));
         self.0.insert(figure, Runs(vec![most]));
     }
 
-    pub fn runs(&self, figure: Figure) -> Option<&Runs> {
+    pub(crate) fn runs(&self, figure: Figure) -> Option<&Runs> {
         self.0.get(&figure)
     }
 
-    pub fn median(&self, figure: Figure) -> Option<f64> {
+    pub(crate) fn median(&self, figure: Figure) -> Option<f64> {
         self.runs(figure).map(Runs::median)
     }
 }
 
 /// The values that repeated benchmark runs measured for one figure, in ascending order.
 #[derive(Default)]
-pub struct Runs(Vec<f64>);
+pub(crate) struct Runs(Vec<f64>);
 
 impl Runs {
-    pub fn add(&mut self, value: f64) {
+    pub(crate) fn add(&mut self, value: f64) {
         self.0.push(value);
         self.0.sort_by(f64::total_cmp);
     }
 
-    pub fn sum(&self) -> f64 {
+    pub(crate) fn sum(&self) -> f64 {
         self.0.iter().sum()
     }
 
-    pub fn median(&self) -> f64 {
+    pub(crate) fn median(&self) -> f64 {
         (self.0[(self.0.len() - 1) / 2] + self.0[self.0.len() / 2]) / 2.0
     }
 
     /// Returns the lowest and the highest value that the benchmark runs measured, or `None` if there was only one run.
-    pub fn spread(&self) -> Option<(f64, f64)> {
+    pub(crate) fn spread(&self) -> Option<(f64, f64)> {
         match self.0[..] {
             [least, .., most] => Some((least, most)),
             _ => None,

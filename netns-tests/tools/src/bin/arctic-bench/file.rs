@@ -16,7 +16,7 @@ const FILE_BYTES: u64 = 100_000_000;
 /// allowed download time in seconds.
 const CASES: [(&str, f64, f64); 2] = [("100 MB without loss, s", 0.0, 3.9), ("100 MB at 1 % loss, s", 0.01, 4.5)];
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     if !plan.has(Measure::File) {
         return;
     }

@@ -14,13 +14,13 @@ use netns_tests::wan::path::Conditions;
 use netns_tests::world::{DNS, MIRROR_PORT};
 
 /// The one-way delay of each site's line. A round trip via the relay crosses eight of them.
-pub const LINE_DELAY: Duration = Duration::from_micros(7500);
+pub(crate) const LINE_DELAY: Duration = Duration::from_micros(7500);
 const MINUTE: Duration = Duration::from_secs(60);
 const JOIN_LIMIT: Duration = Duration::from_secs(600);
 const SWITCHED_OFF: usize = 5;
 const BUSY_LOOPS: usize = 8;
 
-pub fn run(sizes: &[u8]) -> Result<()> {
+pub(crate) fn run(sizes: &[u8]) -> Result<()> {
     println!("{}", crate::table::machine()?);
     if sizes.is_empty() { &[10, 25, 50] } else { sizes }.iter().try_for_each(|count| measure(*count))
 }
@@ -58,7 +58,7 @@ fn measure(count: u8) -> Result<()> {
     report_idle_cost("With five sites off, in the second minute after a minute beside eight busy loops", &mut sites)
 }
 
-pub fn for_all<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+pub(crate) fn for_all<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     scope(|threads| {
         let running = Vec::from_iter(items.iter().map(|item| threads.spawn(|| work(item))));
         running.into_iter().try_for_each(|thread| thread.join().ok().context("a thread has panicked")?)

@@ -21,7 +21,7 @@ const BULK: [(&str, Figure); 10] = [
     ("memory MiB", Figure::MemoryMib),
 ];
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     let found = measure::all(link, plan, verdicts);
     let side = |method: &Method| match method {
         Method::Arctic(_) => Side::Arctic,

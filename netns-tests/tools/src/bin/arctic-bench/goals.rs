@@ -14,7 +14,7 @@ const AUTO: Method = Method::Arctic("auto");
 /// The factor by which Arctic's throughput should exceed that of the best rival program that needs no manual tuning.
 const LEAD: f64 = 1.15;
 
-pub fn judge(link: &Link, found: &[(Method, Figures)], verdicts: &mut Verdicts) {
+pub(crate) fn judge(link: &Link, found: &[(Method, Figures)], verdicts: &mut Verdicts) {
     let run = Run { link, found };
     run.lead(verdicts);
     for transport in TRANSPORTS {

@@ -11,7 +11,7 @@ use netns_tests::lab::{Process, resident_kib};
 use netns_tests::topology::{SERVER, TwoSites, at};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub const FLOWS: usize = 10_000;
+pub(crate) const FLOWS: usize = 10_000;
 /// The number of threads that open connections in parallel.
 const CLIENTS: usize = 20;
 const ADDRESS: SocketAddr = at(SERVER, 7001);
@@ -25,13 +25,13 @@ const SERVE: &str = "serve-idle-flows";
 /// Raises the process's limit of open files. The program must call this first in `main`, because [`IdleFlows::open`]
 /// starts the benchmark's executable again as a server. In that second process, this function runs the server and never
 /// returns.
-pub fn prepare() -> Result<()> {
+pub(crate) fn prepare() -> Result<()> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
     if std::env::args().any(|word| word == SERVE) { serve() } else { Ok(()) }
 }
 
-pub struct IdleFlows {
+pub(crate) struct IdleFlows {
     /// The idle connections that the benchmark holds open. There are fewer than [`FLOWS`] if some were refused.
     pub open: Vec<TcpStream>,
     /// How much the resident memory of each gateway process grew when the idle connections were opened, in KiB per
@@ -41,7 +41,7 @@ pub struct IdleFlows {
 }
 
 impl IdleFlows {
-    pub fn open(sites: &TwoSites, gateways: &[u32]) -> Result<IdleFlows> {
+    pub(crate) fn open(sites: &TwoSites, gateways: &[u32]) -> Result<IdleFlows> {
         let mut command = sites.server.command(std::env::current_exe()?);
         command.arg(SERVE).stdout(Stdio::piped());
         let mut server = sites.server.spawn(command)?;

@@ -33,7 +33,7 @@ const QUIET_FOR: Duration = Duration::from_millis(700);
 const QUIET_BYTES: u64 = 100_000;
 const QUIET_WITHIN: Duration = Duration::from_secs(60);
 
-pub struct Laboratory {
+pub(crate) struct Laboratory {
     pub method: Method,
     pub link: Link,
     agents: Vec<Agent>,
@@ -43,12 +43,12 @@ pub struct Laboratory {
 }
 
 impl Laboratory {
-    pub fn build(link: &Link, method: Method) -> Result<Laboratory> {
+    pub(crate) fn build(link: &Link, method: Method) -> Result<Laboratory> {
         Laboratory::build_with(link, method, None)
     }
 
     /// The agents run `program`, if one is given.
-    pub fn build_with(link: &Link, method: Method, program: Option<&Path>) -> Result<Laboratory> {
+    pub(crate) fn build_with(link: &Link, method: Method, program: Option<&Path>) -> Result<Laboratory> {
         let sites = sites(link)?;
         let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let servers =
@@ -78,7 +78,7 @@ impl Laboratory {
         Ok(laboratory)
     }
 
-    pub fn restart_agents(&mut self) -> Result<()> {
+    pub(crate) fn restart_agents(&mut self) -> Result<()> {
         for agent in self.agents.drain(..) {
             agent.stop()?;
         }
@@ -90,33 +90,33 @@ impl Laboratory {
 
     /// Returns the process ids of the agents or rival programs on both gateways. The source peer's agent comes before
     /// the target peer's.
-    pub fn processes(&mut self) -> Vec<u32> {
+    pub(crate) fn processes(&mut self) -> Vec<u32> {
         self.agents.iter_mut().map(|agent| agent.process().pid()).chain(self.rivals.iter().map(Process::pid)).collect()
     }
 
-    pub fn client(&self) -> &Host {
+    pub(crate) fn client(&self) -> &Host {
         &self.sites.client
     }
 
-    pub fn echo(&self) -> SocketAddr {
+    pub(crate) fn echo(&self) -> SocketAddr {
         self.method.server(ECHO_PORT)
     }
 
-    pub fn wan(&self) -> Result<&Wan> {
+    pub(crate) fn wan(&self) -> Result<&Wan> {
         self.sites.wan.as_ref().context("the link has no WAN emulator")
     }
 
-    pub fn download(&self, window: Duration) -> Result<Throughput> {
+    pub(crate) fn download(&self, window: Duration) -> Result<Throughput> {
         bulk::download(self.client(), self.method.server(BULK_PORT), self.method.congestion(), window)
     }
 
-    pub fn download_whole(&self, bytes: u64) -> Result<()> {
+    pub(crate) fn download_whole(&self, bytes: u64) -> Result<()> {
         bulk::download_whole(self.client(), self.method.server(BULK_PORT), self.method.congestion(), bytes)
     }
 
     /// Waits until the data that was in flight to closed clients has drained, so that it takes no bandwidth from the
     /// next measurement.
-    pub fn wait_for_quiet(&self) -> Result<()> {
+    pub(crate) fn wait_for_quiet(&self) -> Result<()> {
         let most = self.link.bytes_within(QUIET_FOR / 10).unwrap_or(QUIET_BYTES).min(QUIET_BYTES);
         // Count deliveries too, because a long queue keeps delivering after the sender has stopped.
         let delivered = || self.sites.wan.as_ref().map_or(0, |wan| wan.counters(Direction::BToA).delivered_bytes);
@@ -133,7 +133,7 @@ impl Laboratory {
     }
 
     /// Returns the number of bytes that the server-side gateway has sent on the WAN.
-    pub fn sent_on_wan(&self) -> Result<u64> {
+    pub(crate) fn sent_on_wan(&self) -> Result<u64> {
         const SENT: usize = 8;
         let device = if self.link.is_clean() { "to-london" } else { "wan-london" };
         let table = self.sites.tokyo.run(|| fs::read_to_string("/proc/thread-self/net/dev"))?;
@@ -145,7 +145,7 @@ impl Laboratory {
     }
 
     /// Makes both gateways drop the arriving UDP datagrams that match the nftables expression `matching`.
-    pub fn drop_udp(&self, matching: &str) -> Result<()> {
+    pub(crate) fn drop_udp(&self, matching: &str) -> Result<()> {
         let chain = format!("type filter hook prerouting priority -400; meta l4proto udp {matching} drop;");
         for gateway in [&self.sites.london, &self.sites.tokyo] {
             gateway.sh(&format!("nft 'table inet blocked {{ chain arrived {{ {chain} }}; }}'"))?;
@@ -167,7 +167,7 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
     io::copy(&mut { stream }, &mut stream).map(drop)
 }
 
-pub fn until_ready<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
+pub(crate) fn until_ready<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
     let started = Instant::now();
     loop {
         match attempt() {

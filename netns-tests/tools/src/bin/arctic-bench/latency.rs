@@ -11,13 +11,13 @@ use anyhow::{Context, Result, bail, ensure};
 use netns_tests::lab::Host;
 use netns_tests::world::DEADLINE;
 
-pub const REQUEST_BYTES: usize = 100;
+pub(crate) const REQUEST_BYTES: usize = 100;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Percentiles of the time from request to response, in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Latency {
+pub(crate) struct Latency {
     pub p50: f64,
     pub p99: f64,
     /// The number of requests that got no response.
@@ -25,7 +25,7 @@ pub struct Latency {
 }
 
 impl Latency {
-    pub fn of(times: Vec<Option<Duration>>) -> Latency {
+    pub(crate) fn of(times: Vec<Option<Duration>>) -> Latency {
         let failed = times.iter().filter(|time| time.is_none()).count();
         let mut answered: Vec<f64> = times.into_iter().flatten().map(|time| time.as_secs_f64() * 1e3).collect();
         answered.sort_by(f64::total_cmp);
@@ -36,20 +36,20 @@ impl Latency {
 
     /// Fails if any request of the latency measurement got no response, because the percentiles leave such requests
     /// out.
-    pub fn all_answered(self) -> Result<Latency> {
+    pub(crate) fn all_answered(self) -> Result<Latency> {
         ensure!(self.failed == 0, "{} requests got no response", self.failed);
         Ok(self)
     }
 }
 
 /// Opens one connection, and returns the time until its first response.
-pub fn once(client: &Host, echo: SocketAddr) -> Result<Duration> {
+pub(crate) fn once(client: &Host, echo: SocketAddr) -> Result<Duration> {
     Ok(client.run(|| ask_on_new_connection(echo))?)
 }
 
 /// Opens a new connection every `each`, and measures the time until each one gets its first response. The schedule is
 /// fixed (open loop), so a slow connection does not delay later ones.
-pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: Duration) -> Latency {
+pub(crate) fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {
         thread::scope(|scope| {
@@ -68,7 +68,7 @@ pub fn new_connections(client: &Host, echo: SocketAddr, window: Duration, each: 
 
 /// Opens `count` connections to an echo server, and measures the latency of repeated small requests on them for the
 /// duration `window`. The measurement starts after the delay `ahead`.
-pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, ahead: Duration) -> Latency {
+pub(crate) fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, ahead: Duration) -> Latency {
     let (times, start) = (Mutex::new(vec![]), Instant::now());
     client.run(|| {
         thread::scope(|scope| {
@@ -100,7 +100,7 @@ pub fn kept_open(client: &Host, echo: SocketAddr, count: u32, window: Duration, 
 }
 
 /// Opens a connection to an echo server, and waits for a first response, so that every proxy on the way has connected.
-pub fn connect(client: &Host, echo: SocketAddr) -> Result<TcpStream> {
+pub(crate) fn connect(client: &Host, echo: SocketAddr) -> Result<TcpStream> {
     let mut stream = client.run(|| TcpStream::connect_timeout(&echo, DEADLINE))?;
     ask(&mut stream)?;
     Ok(stream)
@@ -109,7 +109,7 @@ pub fn connect(client: &Host, echo: SocketAddr) -> Result<TcpStream> {
 /// Sends ten requests a second until `until`, without waiting for responses, so that a stall counts once for each
 /// request that it delays. Returns their round trips in ascending order. A request that is still unanswered at the end
 /// counts with its age, if that exceeds the median of the answered ones; a younger one says nothing.
-pub fn pipelined(mut stream: &TcpStream, until: Instant) -> Result<Vec<Duration>> {
+pub(crate) fn pipelined(mut stream: &TcpStream, until: Instant) -> Result<Vec<Duration>> {
     let (mut unanswered, mut times, mut next) = (VecDeque::new(), vec![], Instant::now());
     let (mut buffer, mut received) = ([0; 16 * REQUEST_BYTES], 0);
     thread::scope(|scope| -> Result<()> {

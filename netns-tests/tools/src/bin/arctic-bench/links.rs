@@ -32,7 +32,7 @@ const NEW_CONNECTION_MBIT: f64 = 0.016;
 const KEPT_CONNECTION_MBPS: f64 = 0.016;
 
 #[derive(Clone)]
-pub struct Link {
+pub(crate) struct Link {
     /// The conditions that the WAN emulator applies. Downloads flow `down`, from the server to the client.
     pub emulated: arctic_links::Link,
     pub description: String,
@@ -45,7 +45,7 @@ pub struct Link {
 
 /// The set of measurements that the benchmark runs on a WAN profile.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Subject {
+pub(crate) enum Subject {
     Flows,
     Sustained,
     Throttled,
@@ -54,12 +54,12 @@ pub enum Subject {
     Tunnel,
 }
 
-pub fn read_traces(files: &[PathBuf]) -> Result<Vec<arctic_links::Link>> {
+pub(crate) fn read_traces(files: &[PathBuf]) -> Result<Vec<arctic_links::Link>> {
     files.iter().map(|file| arctic_links::Link::recorded(file).with_context(|| file.display().to_string())).collect()
 }
 
 impl Link {
-    pub fn usual() -> Vec<Link> {
+    pub(crate) fn usual() -> Vec<Link> {
         let flows =
             [Profile::CONTINENT, Profile::OCEAN, Profile::LOSSY, Profile::SATELLITE, Profile::BURSTY, Profile::CLEAN];
         let shared =
@@ -80,20 +80,20 @@ impl Link {
             .collect()
     }
 
-    pub fn impaired() -> Vec<Link> {
+    pub(crate) fn impaired() -> Vec<Link> {
         arctic_links::Link::impaired().into_iter().map(Link::sustained).collect()
     }
 
-    pub fn for_programs() -> Link {
+    pub(crate) fn for_programs() -> Link {
         Link::sustained(arctic_links::Link::constant("long", 20.0, 160).with(|way| way.loss = 0.01))
     }
 
-    pub fn generated(seed: u64) -> Link {
+    pub(crate) fn generated(seed: u64) -> Link {
         Link::sustained(arctic_links::Link::generated(seed))
     }
 
     /// Returns a generated link of 5 to 100 Mbit/s and 40 to 600 ms, with up to 3 % loss.
-    pub fn generated_for_programs(seed: u64) -> Link {
+    pub(crate) fn generated_for_programs(seed: u64) -> Link {
         let fits = |link: &arctic_links::Link| {
             let mbps = link.capacity_bytes(Duration::from_secs(8)) / 1e6;
             (5.0..=100.0).contains(&mbps)
@@ -104,7 +104,7 @@ impl Link {
         Link::sustained(links.find(fits).expect("the series is endless"))
     }
 
-    pub fn recorded(file: &Path, queue_packets: Option<u32>) -> Result<Link> {
+    pub(crate) fn recorded(file: &Path, queue_packets: Option<u32>) -> Result<Link> {
         let mut emulated = arctic_links::Link::recorded(file)?;
         if let Some(packets) = queue_packets {
             emulated.down.queue_packets = Some(packets as usize);
@@ -113,11 +113,11 @@ impl Link {
         Ok(Link::sustained(emulated))
     }
 
-    pub fn sustained(emulated: arctic_links::Link) -> Link {
+    pub(crate) fn sustained(emulated: arctic_links::Link) -> Link {
         Link { description: emulated.to_string(), emulated, subject: Subject::Sustained, seed: 1, has_offloads: false }
     }
 
-    pub fn pantheon() -> Vec<Link> {
+    pub(crate) fn pantheon() -> Vec<Link> {
         let links = PANTHEON.map(|(name, kbps, delay_ms, loss, packets)| {
             let up = Conditions {
                 delay: Duration::from_millis(delay_ms),
@@ -136,77 +136,77 @@ impl Link {
         links.into()
     }
 
-    pub fn new(profile: Profile, subject: Subject) -> Link {
+    pub(crate) fn new(profile: Profile, subject: Subject) -> Link {
         let both = profile.conditions();
         let emulated = arctic_links::Link { name: profile.name.to_owned(), down: both, up: both, trace: None };
         Link { emulated, description: profile.to_string(), subject, seed: 1, has_offloads: false }
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.emulated.name
     }
 
-    pub fn print_heading(&self) {
+    pub(crate) fn print_heading(&self) {
         println!("\n## {}: {}", self.name(), self.description);
     }
 
     /// Returns true if the link is a plain veth pair without the WAN emulator.
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.emulated.down.rate_bps.is_none()
     }
 
-    pub fn rtt(&self) -> Duration {
+    pub(crate) fn rtt(&self) -> Duration {
         self.emulated.rtt()
     }
 
     /// Returns the mean RTT of the idle link, which includes half of its jitter and of a radio's wait for its next burst.
-    pub fn idle_rtt(&self) -> Duration {
+    pub(crate) fn idle_rtt(&self) -> Duration {
         let waits = [self.emulated.down, self.emulated.up].map(|way| (way.jitter + way.slot) / 2);
         self.rtt() + waits[0] + waits[1]
     }
 
-    pub fn loss(&self) -> f64 {
+    pub(crate) fn loss(&self) -> f64 {
         self.emulated.down.mean_loss()
     }
 
     /// Returns the link's mean rate, or that of its policer.
-    pub fn rate_mbps(&self) -> Option<f64> {
+    pub(crate) fn rate_mbps(&self) -> Option<f64> {
         let down = self.emulated.down;
         down.policer.map(|policer| policer.rate_bps).or(down.rate_bps).map(|bps| bps as f64 / 1e6)
     }
 
     /// Returns whether the queue overflows if the emulator or a sender waits a few milliseconds for a processor.
-    pub fn has_short_queue(&self) -> bool {
+    pub(crate) fn has_short_queue(&self) -> bool {
         let down = self.emulated.down;
         let queue = down.queue_limit_bytes().zip(down.rate_bps);
         queue.is_some_and(|(bytes, bps)| bytes as f64 * 8.0 / bps as f64 <= SHORT_QUEUE.as_secs_f64())
     }
 
     /// Returns the payload of the full TCP packets that the link can send in its first `time`.
-    pub fn payload_bytes_within(&self, time: Duration) -> f64 {
+    pub(crate) fn payload_bytes_within(&self, time: Duration) -> f64 {
         self.emulated.capacity_bytes(time) * PAYLOAD
     }
 
     /// Returns the highest possible payload throughput, after headers and loss.
-    pub fn carries_mbps(&self) -> Option<f64> {
+    pub(crate) fn carries_mbps(&self) -> Option<f64> {
         Some(self.rate_mbps()? * PAYLOAD * (1.0 - self.loss()))
     }
 
-    pub fn bytes_within(&self, time: Duration) -> Option<u64> {
+    pub(crate) fn bytes_within(&self, time: Duration) -> Option<u64> {
         Some((self.emulated.down.rate_bps? as f64 / 8.0 * time.as_secs_f64()) as u64)
     }
 
     /// Returns the rates, in new connections per second, at which the benchmark measures latency on this link. The
     /// connections may use at most a quarter of the link's capacity. The rates are 40 and 200 if both fit; otherwise
     /// there is one rate, the highest that fits, up to 40.
-    pub fn arrivals(&self) -> Vec<u32> {
+    pub(crate) fn arrivals(&self) -> Vec<u32> {
         let fit = self.rate_mbps().map_or(u32::MAX, |rate| (rate / 4.0 / NEW_CONNECTION_MBIT) as u32);
         if fit >= 200 { vec![40, 200] } else { vec![fit.min(40)] }
     }
 
     /// Returns how many open connections the latency measurement uses: 20, or as many as fit into a tenth of the link's
     /// capacity.
-    pub fn kept_connections(&self) -> u32 {
+    pub(crate) fn kept_connections(&self) -> u32 {
         self.rate_mbps().map_or(u32::MAX, |rate| (rate / 10.0 / KEPT_CONNECTION_MBPS) as u32).min(20)
     }
 }

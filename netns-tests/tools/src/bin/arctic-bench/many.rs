@@ -10,7 +10,7 @@ use crate::links::Link;
 use crate::plan::{Measure, Plan};
 use crate::verdicts::Verdicts;
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     // Each measurement starts new agents, because they would reuse memory that earlier flows freed and hide the cost of
     // new flows.
     for method in plan.transports() {

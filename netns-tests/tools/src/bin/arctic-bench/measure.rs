@@ -19,7 +19,7 @@ use crate::plan::{Measure, Plan};
 use crate::rivals::Rival;
 use crate::verdicts::Verdicts;
 
-pub const ONE_FLOW_WINDOW: Duration = Duration::from_secs(8);
+pub(crate) const ONE_FLOW_WINDOW: Duration = Duration::from_secs(8);
 const SECOND: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(600);
 const FLOWS: usize = 4;
@@ -48,7 +48,7 @@ const STEPS: [(Measure, Step); 10] = [
 /// On a plain veth pair, the results depend on the machine's speed, which varies from minute to minute, so the compared
 /// programs take turns. On an emulated WAN, each program repeats a measurement without a break, so that its estimates
 /// of the path do not go stale.
-pub fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Method, Figures)> {
+pub(crate) fn all(link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Vec<(Method, Figures)> {
     let methods = plan.methods(link);
     if link.is_clean() {
         return interleaved(link, &methods, plan.runs, &plan.of_one_run(), verdicts);

@@ -62,7 +62,7 @@ struct Contest {
     recovery_seconds: u64,
 }
 
-pub fn run(plan: &Plan, methods: Vec<Method>, verdicts: &mut Verdicts) {
+pub(crate) fn run(plan: &Plan, methods: Vec<Method>, verdicts: &mut Verdicts) {
     let offices = SharedLine::named();
     let with_classes = plan.transports().filter(|method| *method != Method::Arctic("tcp"));
     let downloads: Vec<_> = (methods.into_iter().map(|method| Download { method, class: NORMAL }))

@@ -42,7 +42,7 @@ const OFFICE_RIVALS: [(&str, Method); 4] = [
 #[command(
     about = "Compare Arctic with its rivals on long, lossy paths, emulated in network namespaces on this machine"
 )]
-pub struct Plan {
+pub(crate) struct Plan {
     /// WAN profiles to measure. `impaired` selects those from `jitter` to `rate-steps`, and `pantheon` six calibrated
     /// paths. Without a profile, a trace or generated links, all profiles except those six are measured
     #[arg(value_parser = profiles())]
@@ -147,7 +147,7 @@ pub struct Plan {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
-pub enum Measure {
+pub(crate) enum Measure {
     /// One long download with an echo beside it (impaired, recorded and generated links; others only if this is named)
     Sustained,
     /// Throughput and CPU cost of one flow
@@ -199,11 +199,11 @@ pub enum Measure {
 }
 
 impl Plan {
-    pub fn of_one_run(&self) -> Plan {
+    pub(crate) fn of_one_run(&self) -> Plan {
         Plan { runs: 1, ..self.clone() }
     }
 
-    pub fn print_preamble(&self, legend: &str) -> Result<()> {
+    pub(crate) fn print_preamble(&self, legend: &str) -> Result<()> {
         println!("{}; runs: {}\n\n{legend}", table::machine()?, self.runs);
         if let Some(count) = self.generated {
             println!("\nTo repeat the generated links, pass --generated {count} --seed {}.", self.seed);
@@ -215,7 +215,7 @@ impl Plan {
         (u64::from(self.seed)..).take(self.generated.unwrap_or(0) as usize)
     }
 
-    pub fn offices(&self) -> Result<Vec<Office>> {
+    pub(crate) fn offices(&self) -> Result<Vec<Office>> {
         self.check_office_rivals()?;
         ensure!(self.trace.len().is_multiple_of(2), "an office needs a trace for each direction; pass --trace UP DOWN");
         let mut offices = Office::named();
@@ -226,7 +226,7 @@ impl Plan {
         Ok(if offices.is_empty() { Office::named() } else { offices })
     }
 
-    pub fn check_office_rivals(&self) -> Result<()> {
+    pub(crate) fn check_office_rivals(&self) -> Result<()> {
         let known = [&OFFICE_RIVALS.map(|(name, _)| name)[..], &["direct", "none"]].concat();
         for name in &self.with {
             ensure!(
@@ -239,21 +239,21 @@ impl Plan {
     }
 
     /// Returns the rivals, and then Arctic's transports.
-    pub fn office_methods(&self) -> Vec<Method> {
+    pub(crate) fn office_methods(&self) -> Vec<Method> {
         let is_chosen = |name| if self.with.is_empty() { name != "bbr" } else { self.is_with(name) };
         let rivals = OFFICE_RIVALS.into_iter().filter(|(name, _)| is_chosen(*name));
         rivals.map(|(_, method)| method).chain(self.office_transports()).collect()
     }
 
-    pub fn office_transports(&self) -> impl Iterator<Item = Method> {
+    pub(crate) fn office_transports(&self) -> impl Iterator<Item = Method> {
         self.transports().filter(|method| !self.transports.is_empty() || *method == Method::Arctic("auto"))
     }
 
-    pub fn office_window(&self) -> Duration {
+    pub(crate) fn office_window(&self) -> Duration {
         Duration::from_secs(self.seconds.unwrap_or(30).into())
     }
 
-    pub fn links(&self) -> Result<Vec<Link>> {
+    pub(crate) fn links(&self) -> Result<Vec<Link>> {
         ensure!(
             !self.with.iter().any(|name| name == SHAPER),
             "the shaper runs only beside a call; add --office or --senders"
@@ -277,27 +277,27 @@ impl Plan {
     }
 
     /// Returns a copy of the link for each run. The runs differ in their random losses and delays.
-    pub fn seeded(&self, link: &Link) -> impl Iterator<Item = Link> {
+    pub(crate) fn seeded(&self, link: &Link) -> impl Iterator<Item = Link> {
         (1..=self.runs).map(|run| Link { seed: run.into(), ..link.clone() })
     }
 
     /// Returns how many processors the measurements that run at the same time may keep busy.
-    pub fn processors(&self) -> f64 {
+    pub(crate) fn processors(&self) -> f64 {
         std::thread::available_parallelism().map_or(1, usize::from) as f64 * f64::from(self.load) / 100.0
     }
 
-    pub fn is_sustained_on(&self, link: &Link) -> bool {
+    pub(crate) fn is_sustained_on(&self, link: &Link) -> bool {
         match link.subject {
             Subject::Sustained => self.only.is_empty() || self.only.contains(&Measure::Sustained),
             _ => self.only.contains(&Measure::Sustained) && !link.is_clean(),
         }
     }
 
-    pub fn is_only_sustained(&self) -> bool {
+    pub(crate) fn is_only_sustained(&self) -> bool {
         self.only == [Measure::Sustained]
     }
 
-    pub fn sustained_methods(&self) -> Vec<Method> {
+    pub(crate) fn sustained_methods(&self) -> Vec<Method> {
         let is_named = |method: &Method| match method {
             Method::Arctic(_) => !self.transports.is_empty(),
             _ => !self.with.is_empty(),
@@ -305,11 +305,11 @@ impl Plan {
         self.wan_methods().filter(|method| is_named(method) || SUSTAINED_METHODS.contains(method)).collect()
     }
 
-    pub fn sustained_window(&self, link: &Link) -> Duration {
+    pub(crate) fn sustained_window(&self, link: &Link) -> Duration {
         Duration::from_secs(self.seconds.unwrap_or(if link.emulated.trace.is_some() { 40 } else { 30 }).into())
     }
 
-    pub fn methods(&self, link: &Link) -> Vec<Method> {
+    pub(crate) fn methods(&self, link: &Link) -> Vec<Method> {
         if link.is_clean() { self.chosen_methods().collect() } else { self.wan_methods().collect() }
     }
 
@@ -323,19 +323,19 @@ impl Plan {
         direct.chain(rivals.map(Method::Rival)).chain(self.transports())
     }
 
-    pub fn transports(&self) -> impl Iterator<Item = Method> {
+    pub(crate) fn transports(&self) -> impl Iterator<Item = Method> {
         let chosen = |name: &&str| self.transports.is_empty() || self.transports.iter().any(|other| other == name);
         TRANSPORTS.into_iter().filter(chosen).map(Method::Arctic)
     }
 
-    pub fn is_with(&self, name: &str) -> bool {
+    pub(crate) fn is_with(&self, name: &str) -> bool {
         match &self.with[..] {
             [] => !self.quick || QUICK_RIVALS.map(Rival::name).contains(&name),
             names => names.iter().any(|other| other == name || other == "direct" && CONGESTIONS.contains(&name)),
         }
     }
 
-    pub fn has(&self, measure: Measure) -> bool {
+    pub(crate) fn has(&self, measure: Measure) -> bool {
         let is_latency = matches!(measure, Measure::New | Measure::Kept | Measure::Loaded);
         match &self.only[..] {
             [] if self.quick => QUICK_MEASURES.contains(&measure),
@@ -344,11 +344,11 @@ impl Plan {
         }
     }
 
-    pub fn four_flows_window(&self) -> Duration {
+    pub(crate) fn four_flows_window(&self) -> Duration {
         Duration::from_secs(if self.quick { 5 } else { 8 })
     }
 
-    pub fn latency_window(&self) -> Duration {
+    pub(crate) fn latency_window(&self) -> Duration {
         Duration::from_secs(if self.quick { 2 } else { 5 })
     }
 }

@@ -15,7 +15,7 @@ use crate::plan::{Measure, Plan};
 use crate::table;
 use crate::verdicts::Verdicts;
 
-pub fn run(plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(plan: &Plan, verdicts: &mut Verdicts) {
     if !plan.has(Measure::Relayed) {
         return;
     }

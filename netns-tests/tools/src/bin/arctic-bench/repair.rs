@@ -25,13 +25,13 @@ const DATAGRAM_BYTES: usize = 160;
 const WARM_UP: u32 = 4_000;
 const COUNTED: u32 = 30_000;
 
-pub fn run(plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(plan: &Plan, verdicts: &mut Verdicts) {
     if plan.has(Measure::Repair) {
         verdicts.attempt(GOAL, measure);
     }
 }
 
-pub fn measure(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn measure(verdicts: &mut Verdicts) -> Result<()> {
     let laboratory = Laboratory::build(&Link::new(Profile::CONTINENT, Subject::Tunnel), ARCTIC)?;
     wait_until_tunnelled(&laboratory.sites)?;
     laboratory.wait_for_quiet()?;

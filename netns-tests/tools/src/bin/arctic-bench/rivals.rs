@@ -28,7 +28,7 @@ const TCP_BUFFER_MAX_BYTES: u32 = 64 << 20;
 const HYSTERIA_WINDOWS: &str = r#""stream_receive_window":26843545,"connection_receive_window":67108864,"#;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rival {
+pub(crate) enum Rival {
     /// A rival of Arctic in the benchmark: two TCP proxies that use TLS and BBR between them.
     Haproxy,
     /// The kcptun proxy as a rival in the benchmark. Its window and buffers are set for the emulated path, as kcptun's
@@ -45,10 +45,10 @@ pub enum Rival {
 }
 
 impl Rival {
-    pub const ALL: [Rival; 6] =
+    pub(crate) const ALL: [Rival; 6] =
         [Rival::PlainHaproxy, Rival::Haproxy, Rival::Kcptun, Rival::TokioKcp, Rival::Hysteria, Rival::HysteriaBrutal];
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Rival::Haproxy => "haproxy-tls",
             Rival::Kcptun => "kcptun",
@@ -60,7 +60,7 @@ impl Rival {
     }
 
     /// Returns true if the rival program discovers the path's capacity without manual tuning.
-    pub fn tunes_itself(self) -> bool {
+    pub(crate) fn tunes_itself(self) -> bool {
         matches!(self, Rival::Haproxy | Rival::Hysteria)
     }
 
@@ -69,12 +69,12 @@ impl Rival {
     }
 
     /// Returns the address of the rival proxy that a client connects to in order to reach `port` of the server.
-    pub fn entry(self, port: u16) -> SocketAddr {
+    pub(crate) fn entry(self, port: u16) -> SocketAddr {
         at(LONDON_LAN, self.first_port() + u16::from(port == ECHO_PORT))
     }
 
     /// Starts the rival's programs on both gateways, and waits until they accept connections.
-    pub fn start(self, sites: &TwoSites, link: &Link) -> Result<Vec<Process>> {
+    pub(crate) fn start(self, sites: &TwoSites, link: &Link) -> Result<Vec<Process>> {
         let scratch = sites.lab.scratch().join(self.name());
         fs::create_dir_all(&scratch)?;
         if matches!(self, Rival::Haproxy | Rival::PlainHaproxy) {
@@ -173,7 +173,7 @@ impl Rival {
 }
 
 /// Starts a pair of hysteria2 proxies for each of an office's peers, and directs the client's connections to them.
-pub fn start_hysteria(sites: &mut OfficeSites) -> Result<Vec<Process>> {
+pub(crate) fn start_hysteria(sites: &mut OfficeSites) -> Result<Vec<Process>> {
     let mut processes = vec![];
     for (port, branch) in (Rival::Hysteria.first_port()..).zip(&mut sites.branches) {
         let scratch = sites.lab.scratch().join(branch.gateway.name());
@@ -230,12 +230,12 @@ fn spawn(host: &Host, words: &[String], log: &Path) -> Result<Process> {
 
 /// Waits until a host's links are up. The kernel reports that up to a second late, and sing-box closes its connections
 /// when it does.
-pub fn wait_for_links(host: &Host) -> Result<()> {
+pub(crate) fn wait_for_links(host: &Host) -> Result<()> {
     poll(DEADLINE, || host.sh("! ip -o link show up type veth | grep -v 'state UP'")).map(drop)
 }
 
 /// Tunes a host's TCP as an operator would for a long, fast path: with BBR, and with buffers that can fill the path.
-pub fn tune_tcp(host: &Host) -> Result<()> {
+pub(crate) fn tune_tcp(host: &Host) -> Result<()> {
     host.sysctl("net/ipv4/tcp_congestion_control", "bbr")?;
     host.sysctl("net/ipv4/tcp_rmem", &format!("4096 131072 {TCP_BUFFER_MAX_BYTES}"))?;
     host.sysctl("net/ipv4/tcp_wmem", &format!("4096 16384 {TCP_BUFFER_MAX_BYTES}"))
@@ -250,7 +250,7 @@ fn kcp_window(link: &Link) -> u64 {
 }
 
 /// Creates a temporary certificate, and returns the path of a PEM file that holds it and its key.
-pub fn certificate(scratch: &Path) -> Result<PathBuf> {
+pub(crate) fn certificate(scratch: &Path) -> Result<PathBuf> {
     let pem = scratch.join("bench.pem");
     let made = std::process::Command::new("openssl")
         .args([
@@ -280,7 +280,7 @@ pub fn certificate(scratch: &Path) -> Result<PathBuf> {
     Ok(pem)
 }
 
-pub fn sing_box() -> Result<PathBuf> {
+pub(crate) fn sing_box() -> Result<PathBuf> {
     let path = std::env::var_os("SING_BOX")
         .context("SING_BOX is not set; run the benchmark with scripts/bench, which sets it")?;
     Ok(PathBuf::from(path))

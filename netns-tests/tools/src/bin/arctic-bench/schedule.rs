@@ -14,7 +14,7 @@ const START_INTERVAL: Duration = Duration::from_millis(400);
 ///
 /// `load` estimates how many processors a job keeps busy. Jobs run together while the sum of their loads is at most
 /// `limit`, and a job that exceeds the limit runs alone. The heaviest jobs start first, so that light ones fill the gaps.
-pub fn run<J: Sync, T: Send>(
+pub(crate) fn run<J: Sync, T: Send>(
     jobs: &[J],
     limit: f64,
     load: impl Fn(&J) -> f64,

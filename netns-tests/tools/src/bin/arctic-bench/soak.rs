@@ -38,7 +38,7 @@ enum Fault {
     NatForgets,
 }
 
-pub fn run(faults: u32, seed: u64) -> Result<()> {
+pub(crate) fn run(faults: u32, seed: u64) -> Result<()> {
     let mut company = Company::new("soak")?;
     company.conditions = Some(Conditions { delay: LINE_DELAY, ..Conditions::default() });
     let mut sites = company.fleet(SITES, ANCHORS)?;

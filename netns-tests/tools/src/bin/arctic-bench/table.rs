@@ -5,14 +5,14 @@ use anyhow::Result;
 use crate::figures::{Figure, Figures, Runs};
 use crate::methods::Method;
 
-pub struct Row<'a> {
+pub(crate) struct Row<'a> {
     pub name: String,
     pub side: Side,
     pub figures: &'a Figures,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub enum Side {
+pub(crate) enum Side {
     Arctic,
     Rival,
     /// Marks a row of the benchmark's results as a direct connection over a plain veth pair, which shows the most that
@@ -21,7 +21,7 @@ pub enum Side {
 }
 
 /// Returns one line that describes the Arctic version, the CPU and the kernel.
-pub fn machine() -> Result<String> {
+pub(crate) fn machine() -> Result<String> {
     let cpus = std::fs::read_to_string("/proc/cpuinfo")?;
     let named =
         |key: &str| cpus.lines().find_map(|l| l.strip_prefix(key)?.split_once(':').map(|(_, name)| name.trim()));
@@ -34,7 +34,7 @@ pub fn machine() -> Result<String> {
 
 /// Prints the benchmark's results table without its empty columns, followed by Arctic's ratio to the best rival program
 /// in each column.
-pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
+pub(crate) fn print(columns: &[(&str, Figure)], rows: &[Row]) {
     let has = |row: &Row, figure| row.figures.runs(figure).is_some();
     let (titles, columns): (Vec<&str>, Vec<Figure>) =
         columns.iter().copied().filter(|(_, figure)| rows.iter().any(|row| has(row, *figure))).unzip();
@@ -61,7 +61,7 @@ pub fn print(columns: &[(&str, Figure)], rows: &[Row]) {
 }
 
 /// Prints a table without its empty columns, in which every cell has the spread of its runs.
-pub fn print_spreads(columns: &[(&str, Figure)], rows: &[(Method, Figures)]) {
+pub(crate) fn print_spreads(columns: &[(&str, Figure)], rows: &[(Method, Figures)]) {
     let is_measured = |(_, figure): &(&str, Figure)| rows.iter().any(|(_, figures)| figures.runs(*figure).is_some());
     let (titles, columns): (Vec<&str>, Vec<Figure>) = columns.iter().copied().filter(is_measured).unzip();
     print_head(&titles);
@@ -70,24 +70,24 @@ pub fn print_spreads(columns: &[(&str, Figure)], rows: &[(Method, Figures)]) {
     }
 }
 
-pub fn spread_of(figures: &Figures, figure: Figure) -> String {
+pub(crate) fn spread_of(figures: &Figures, figure: Figure) -> String {
     figures.runs(figure).map_or("-".to_owned(), with_spread)
 }
 
-pub fn print_head(titles: &[&str]) {
+pub(crate) fn print_head(titles: &[&str]) {
     print_head_of("method", titles);
 }
 
 /// Prints the head of a table whose first column has the title `rows`.
-pub fn print_head_of(rows: &str, titles: &[&str]) {
+pub(crate) fn print_head_of(rows: &str, titles: &[&str]) {
     println!("\n| {rows} | {} |\n|---|{}", titles.join(" | "), "--:|".repeat(titles.len()));
 }
 
-pub fn print_row(name: &str, cells: impl IntoIterator<Item = String>) {
+pub(crate) fn print_row(name: &str, cells: impl IntoIterator<Item = String>) {
     println!("| {name} | {} |", Vec::from_iter(cells).join(" | "));
 }
 
-pub fn best_rival<'a>(rows: &'a [Row], figure: Figure) -> Option<(&'a str, f64)> {
+pub(crate) fn best_rival<'a>(rows: &'a [Row], figure: Figure) -> Option<(&'a str, f64)> {
     let rivals = rows.iter().filter(|row| row.side == Side::Rival);
     let found = rivals.filter_map(|row| Some((row.name.as_str(), row.figures.median(figure)?)));
     if figure.is_throughput() {
@@ -107,7 +107,7 @@ fn cell(figures: &Figures, figure: Figure) -> Option<String> {
     Some(if failed > 0.0 { format!("{shown}, {failed} unanswered") } else { shown })
 }
 
-pub fn with_spread(runs: &Runs) -> String {
+pub(crate) fn with_spread(runs: &Runs) -> String {
     let median = number(runs.median());
     match runs.spread() {
         Some((least, most)) if least < most => format!("{median} ({}-{})", number(least), number(most)),
@@ -115,7 +115,7 @@ pub fn with_spread(runs: &Runs) -> String {
     }
 }
 
-pub fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
     format!("{value:.decimals$}")
 }

@@ -12,12 +12,12 @@ use crate::plan::{Measure, Plan};
 use crate::verdicts::Verdicts;
 use crate::{schedule, table};
 
-pub const UDP_KBYTES_PER_S: u32 = 125;
+pub(crate) const UDP_KBYTES_PER_S: u32 = 125;
 const TITLES: [&str; 3] = ["first download, Mbit/s", "second download", "third download"];
 const METHODS: [Method; 2] = [Method::Arctic("tcp"), Method::Arctic("auto")];
 const WINDOW: Duration = Duration::from_secs(6);
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     if !plan.has(Measure::Throttled) {
         return;
     }

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_kcp::{KcpConfig, KcpListener, KcpNoDelayConfig, KcpStream};
 
 /// The first command-line argument that makes `arctic-bench` run as a `tokio_kcp` proxy instead of as the benchmark.
-pub const COMMAND: &str = "tokio-kcp-proxy";
+pub(crate) const COMMAND: &str = "tokio-kcp-proxy";
 /// The UDP socket buffer size of the `tokio_kcp` proxy. The benchmark gives kcptun the same size.
 const SOCKET_BUFFER_BYTES: usize = 16 << 20;
 const COPY_BUFFER_BYTES: usize = 64 << 10;
@@ -22,7 +22,7 @@ const COPY_BUFFER_BYTES: usize = 64 << 10;
 const SESSION_EXPIRY: Duration = Duration::from_secs(3);
 
 #[derive(Parser)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     /// Accept KCP and connect by TCP, instead of the reverse
     #[arg(long)]
     server: bool,
@@ -34,7 +34,7 @@ pub struct Proxy {
 
 impl Proxy {
     #[tokio::main]
-    pub async fn run(self) -> Result<()> {
+    pub(crate) async fn run(self) -> Result<()> {
         let config = KcpConfig {
             nodelay: KcpNoDelayConfig::fastest(),
             wnd_size: (self.window, self.window),

@@ -20,7 +20,7 @@ use crate::wireguard::WireGuard;
 
 /// The Arctic service through which the IP tunnel is measured. Its transport does not matter, because datagrams always
 /// use the IP tunnel.
-pub const ARCTIC: Method = Method::Arctic("tcp");
+pub(crate) const ARCTIC: Method = Method::Arctic("tcp");
 const DIRECT: Method = Method::Direct("cubic");
 const SINK: SocketAddr = at(SERVER, 5001);
 const DATAGRAM_BYTES: u16 = 1200;
@@ -35,13 +35,13 @@ const COLUMNS: [(&str, Figure); 5] = [
     ("memory MiB", Figure::MemoryMib),
 ];
 
-pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
     if plan.has(Measure::Datagrams) {
         verdicts.attempt("datagrams", |verdicts| compare(link, plan, verdicts));
     }
 }
 
-pub fn wait_until_tunnelled(sites: &TwoSites) -> Result<()> {
+pub(crate) fn wait_until_tunnelled(sites: &TwoSites) -> Result<()> {
     let _mirror = DatagramService::udp_mirror(&sites.server, at(SERVER, DNS))?;
     until_ready(|| {
         ensure!(

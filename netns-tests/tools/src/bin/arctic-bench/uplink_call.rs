@@ -37,7 +37,7 @@ struct Case<'a> {
 }
 
 /// Prints the table and the verdicts, and returns the number of runs that failed.
-pub fn run(recorded: &[Link], window: Duration, plan: &Plan) -> usize {
+pub(crate) fn run(recorded: &[Link], window: Duration, plan: &Plan) -> usize {
     let pair = FAILING.map(constant);
     let constant = [(&pair[..1], None), (&pair[..], Some(0)), (&pair[..], Some(1))];
     let mut cases = Vec::from(constant.map(|(links, cut)| Case { links, cut, window: CONSTANT_WINDOW }));

@@ -22,7 +22,7 @@ const PAIRS: [[(f64, u64); 2]; 3] = [[(100.0, 20), (100.0, 20)], [(300.0, 20), (
 /// The seconds of a download over constant links that count.
 const STEADY: std::ops::Range<f64> = 8.0..16.0;
 /// The links of which the first fails, and the seconds at which it fails and returns.
-pub const FAILING: [(f64, u64); 2] = [(50.0, 40), (20.0, 80)];
+pub(crate) const FAILING: [(f64, u64); 2] = [(50.0, 40), (20.0, 80)];
 const CUT_AT: f64 = 5.0;
 const HEALED_AT: f64 = 15.0;
 
@@ -32,7 +32,7 @@ enum Method {
     MultipathTcp,
 }
 
-pub fn run(recorded: &[Link], trace_seconds: f64) -> Result<()> {
+pub(crate) fn run(recorded: &[Link], trace_seconds: f64) -> Result<()> {
     println!(
         "\n| Links | Arctic on each alone | Arctic | Of the sum | Of the better | Multipath TCP |\n|---|--:|--:|--:|--:|--:|"
     );
@@ -61,11 +61,11 @@ pub fn run(recorded: &[Link], trace_seconds: f64) -> Result<()> {
     Ok(())
 }
 
-pub fn constant((mbps, rtt_ms): (f64, u64)) -> Link {
+pub(crate) fn constant((mbps, rtt_ms): (f64, u64)) -> Link {
     Link::constant(&format!("{mbps} Mbit/s at {rtt_ms} ms"), mbps, rtt_ms)
 }
 
-pub fn names(links: &[Link]) -> String {
+pub(crate) fn names(links: &[Link]) -> String {
     links.iter().map(|link| link.name.as_str()).collect::<Vec<_>>().join(" and ")
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 const DECIMALS_MAX: usize = 6;
 
 #[derive(Default)]
-pub struct Verdicts {
+pub(crate) struct Verdicts {
     lines: Vec<String>,
     pub failures: usize,
 }
@@ -17,35 +17,35 @@ pub struct Verdicts {
 impl Verdicts {
     /// Records a performance goal as met if the measured value `found` is at least `bound`, and as missed otherwise.
     /// Records nothing if `found` is `None`, which means that the value was not measured.
-    pub fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
+    pub(crate) fn at_least(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
         self.lines.extend(found.map(|found| compared(found >= bound, goal, found, ">=", bound)));
     }
 
-    pub fn at_most(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
+    pub(crate) fn at_most(&mut self, goal: impl Display, found: Option<f64>, bound: f64) {
         self.lines.extend(found.map(|found| compared(found <= bound, goal, found, "<=", bound)));
     }
 
-    pub fn none(&mut self, goal: impl Display, count: Option<f64>) {
+    pub(crate) fn none(&mut self, goal: impl Display, count: Option<f64>) {
         self.lines.extend(count.map(|count| format!("{}: {goal}: {count} (= 0)", label(count == 0.0))));
     }
 
-    pub fn equal(&mut self, goal: impl Display, found: &Value, expected: &str) {
+    pub(crate) fn equal(&mut self, goal: impl Display, found: &Value, expected: &str) {
         self.lines.push(format!("{}: {goal}: {found} (= {expected})", label(found == expected)));
     }
 
     /// Records a circumstance that makes a result less reliable.
-    pub fn warn(&mut self, text: impl Display) {
+    pub(crate) fn warn(&mut self, text: impl Display) {
         self.lines.push(format!("warning: {text}"));
     }
 
     /// Returns the lines of the benchmark's report that list missed performance goals and failed measurements.
-    pub fn unmet(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn unmet(&self) -> impl Iterator<Item = &str> {
         self.lines.iter().map(String::as_str).filter(|line| !line.starts_with(label(true)))
     }
 
     /// Appends a remark to the latest line of the benchmark's report, which describes a performance goal or a failed
     /// measurement.
-    pub fn remark(&mut self, text: impl Display) {
+    pub(crate) fn remark(&mut self, text: impl Display) {
         if let Some(line) = self.lines.last_mut() {
             *line = format!("{line}; {text}");
         }
@@ -53,14 +53,14 @@ impl Verdicts {
 
     /// Runs a measurement. If it fails, the failure is listed and the benchmark continues, because it may already have
     /// run for an hour.
-    pub fn attempt(&mut self, what: impl Display, measure: impl FnOnce(&mut Verdicts) -> Result<()>) {
+    pub(crate) fn attempt(&mut self, what: impl Display, measure: impl FnOnce(&mut Verdicts) -> Result<()>) {
         if let Err(error) = measure(self) {
             self.lines.push(format!("failed: {what}: {error:#}"));
             self.failures += 1;
         }
     }
 
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         if !self.lines.is_empty() {
             println!("\n- {}", self.lines.join("\n- "));
         }

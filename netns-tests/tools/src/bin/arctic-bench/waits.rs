@@ -31,7 +31,7 @@ const LOAD: f64 = 0.35;
 const RIGHT_SHARE_MIN: f64 = 0.9;
 
 /// Returns the number of measurements that failed.
-pub fn run(count: u32, plan: &Plan) -> Result<usize> {
+pub(crate) fn run(count: u32, plan: &Plan) -> Result<usize> {
     let fits = |link: &Link| link.rate_mbps().is_some_and(|mbps| mbps <= LINK_MBPS_MAX);
     let links = (u64::from(plan.seed)..).map(Link::generated).filter(fits);
     let jobs = Vec::from_iter(links.take(count as usize).enumerate());

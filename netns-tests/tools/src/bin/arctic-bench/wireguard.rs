@@ -25,7 +25,7 @@ const ADDRESSES: [&str; 2] = ["10.90.0.1/8", "10.90.0.2/8"];
 const NETWORK: &str = "10.0.0.0/8";
 
 #[derive(Clone, Copy)]
-pub enum WireGuard {
+pub(crate) enum WireGuard {
     /// The system's wireguard-go, which may be too old to support GSO and GRO.
     Stock,
     /// The current version of wireguard-go, which is built into the proxy program sing-box.
@@ -33,16 +33,16 @@ pub enum WireGuard {
 }
 
 impl WireGuard {
-    pub const ALL: [WireGuard; 2] = [WireGuard::Stock, WireGuard::SingBox];
+    pub(crate) const ALL: [WireGuard; 2] = [WireGuard::Stock, WireGuard::SingBox];
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             WireGuard::Stock => "wireguard-go",
             WireGuard::SingBox => "wireguard-sing-box",
         }
     }
 
-    pub fn start(self, sites: &TwoSites) -> Result<Vec<Process>> {
+    pub(crate) fn start(self, sites: &TwoSites) -> Result<Vec<Process>> {
         let near = End::new(sites, &sites.london, LONDON_WAN, ADDRESSES[0])?;
         let far = End::new(sites, &sites.tokyo, TOKYO_WAN, ADDRESSES[1])?;
         let rule = "type nat hook postrouting priority srcnat; iifname \"wg*\" masquerade;";

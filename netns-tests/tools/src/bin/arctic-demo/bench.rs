@@ -20,7 +20,7 @@ const GOAL_FACTOR: f64 = 10.0;
 /// The data port of the tcp transport (operations.md §1).
 const TRANSPORT_PORT: u16 = 61000;
 
-pub fn run(world: &World) -> Result<()> {
+pub(crate) fn run(world: &World) -> Result<()> {
     let client = world.host("client")?;
     let direct = at(SERVER_DIRECT, BULK_PORT);
     println!("\nThe client now downloads over one TCP connection, for {} s in each row.\n", WINDOW.as_secs());

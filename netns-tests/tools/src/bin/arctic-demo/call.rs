@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(30);
 const MS_PER_MARK: f64 = 12.0;
 const MARKS_MAX: usize = 36;
 
-pub fn run() -> Result<()> {
+pub(crate) fn run() -> Result<()> {
     let office =
         Office::named().into_iter().find(|office| office.link.name == "dsl").context("no office is named dsl")?;
     print_step("line", &office.link.to_string());

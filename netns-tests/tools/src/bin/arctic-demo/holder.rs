@@ -21,16 +21,16 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde::{Deserialize, Serialize};
 
 /// The name of the file that the demo downloads from its HTTP server.
-pub const FILE_NAME: &str = "report.bin";
-pub const FILE_BYTES: usize = 4 * 1024 * 1024;
-pub const FILE_SEED: u64 = 71;
-pub const HTTP_PORT: u16 = 80;
-pub const BULK_PORT: u16 = 5001;
+pub(crate) const FILE_NAME: &str = "report.bin";
+pub(crate) const FILE_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const FILE_SEED: u64 = 71;
+pub(crate) const HTTP_PORT: u16 = 80;
+pub(crate) const BULK_PORT: u16 = 5001;
 
 /// The description of a running demo, which the demo's background process (the holder) sends to other demo commands as
 /// one line of JSON.
 #[derive(Serialize, Deserialize)]
-pub struct Description {
+pub(crate) struct Description {
     pub pid: u32,
     /// The name of the WAN's profile.
     pub profile: String,
@@ -41,19 +41,19 @@ pub struct Description {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct NamespaceRef {
+pub(crate) struct NamespaceRef {
     pub path: PathBuf,
     pub inode: u64,
 }
 
 /// Returns the address that the demo's background process listens on. It is an abstract Unix socket name, which
 /// disappears with the process.
-pub fn address() -> Result<SocketAddr> {
+pub(crate) fn address() -> Result<SocketAddr> {
     Ok(SocketAddr::from_abstract_name("arctic-demo")?)
 }
 
 /// Returns true if the holder, the background process that owns a demo, is running.
-pub fn is_up() -> Result<bool> {
+pub(crate) fn is_up() -> Result<bool> {
     Ok(UnixStream::connect_addr(&address()?).is_ok())
 }
 
@@ -71,7 +71,7 @@ enum Call {
 /// Runs the demo's background process: builds the hosts, the WAN and the agents, and prints their description on
 /// stdout. It stops the demo when another command sends `down`, or when the parent command exits without having sent
 /// `stay` on stdin.
-pub fn run(profile: Profile, seed: u64) -> Result<()> {
+pub(crate) fn run(profile: Profile, seed: u64) -> Result<()> {
     rustix::process::setsid().context("detaching from the terminal's session")?;
     let Ok(listener) = UnixListener::bind_addr(&address()?) else {
         bail!("a demo is already running; stop it with `scripts/demo down`")

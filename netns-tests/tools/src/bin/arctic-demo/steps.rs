@@ -15,9 +15,9 @@ use crate::holder::{FILE_BYTES, FILE_NAME, FILE_SEED};
 use crate::print_step;
 use crate::world::World;
 
-pub const SERVICE: &str = "servers";
+pub(crate) const SERVICE: &str = "servers";
 
-pub fn run(world: &World) -> Result<()> {
+pub(crate) fn run(world: &World) -> Result<()> {
     let license = world.scratch("license.json");
     let operator = world.operator("london")?;
     create_license(&operator, &license)?;
@@ -28,7 +28,7 @@ pub fn run(world: &World) -> Result<()> {
     fetch(world)
 }
 
-pub fn create_license(operator: &Cli, license: &Path) -> Result<()> {
+pub(crate) fn create_license(operator: &Cli, license: &Path) -> Result<()> {
     if arctic::embedded_trust_roots().is_open() {
         let [out, key] = [license, &license.with_extension("key")].map(|file| file.display().to_string());
         operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;

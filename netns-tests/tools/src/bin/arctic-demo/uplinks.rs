@@ -21,7 +21,7 @@ const CUT_AT: u32 = 8;
 const HEALED_AT: u32 = 16;
 const END: u32 = 24;
 
-pub fn run(chart: Option<&Path>) -> Result<()> {
+pub(crate) fn run(chart: Option<&Path>) -> Result<()> {
     let links = LINKS.map(|(mbps, rtt_ms)| Link::constant("uplink", mbps, rtt_ms));
     let (sites, wans) = uplinks::build(Lab::new("demo")?, &links, Family::V4)?;
     for (name, (mbps, rtt_ms)) in UPLINKS.into_iter().zip(LINKS) {

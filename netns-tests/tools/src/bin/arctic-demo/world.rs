@@ -27,7 +27,7 @@ use crate::print_step;
 const DOWN_WITHIN: Duration = Duration::from_secs(50);
 const LOG_TAIL_LINES: usize = 15;
 
-pub struct World {
+pub(crate) struct World {
     description: Description,
     hosts: BTreeMap<String, Host>,
     /// The demo's background process (the holder), or `None` if another command started the demo. By default, a demo
@@ -37,7 +37,7 @@ pub struct World {
 
 impl World {
     /// Starts the demo's background process (the holder), and waits until the demo is running.
-    pub fn make(profile: Profile, seed: u64) -> Result<World> {
+    pub(crate) fn make(profile: Profile, seed: u64) -> Result<World> {
         let mut holder = Command::new(std::env::current_exe()?)
             .args(["hold", "--profile", profile.name, "--seed", &seed.to_string()])
             .stdin(Stdio::piped())
@@ -54,11 +54,11 @@ impl World {
         Ok(world)
     }
 
-    pub fn find() -> Result<World> {
+    pub(crate) fn find() -> Result<World> {
         World::find_if_up()?.context("no demo is running; start one with `scripts/demo up`")
     }
 
-    pub fn find_if_up() -> Result<Option<World>> {
+    pub(crate) fn find_if_up() -> Result<Option<World>> {
         let Ok(connection) = UnixStream::connect_addr(&holder::address()?) else { return Ok(None) };
         let mut line = String::new();
         BufReader::new(&connection).read_line(&mut line)?;
@@ -68,34 +68,34 @@ impl World {
         World::enter(description, None).map(Some)
     }
 
-    pub fn host(&self, name: &str) -> Result<&Host> {
+    pub(crate) fn host(&self, name: &str) -> Result<&Host> {
         let names = || self.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
         self.hosts.get(name).with_context(|| format!("the demo has no host named {name}; its hosts are {}", names()))
     }
 
-    pub fn has_profile(&self, profile: Profile) -> bool {
+    pub(crate) fn has_profile(&self, profile: Profile) -> bool {
         self.description.profile == profile.name
     }
 
     /// Returns a path in the demo's private scratch directory.
-    pub fn scratch(&self, name: &str) -> PathBuf {
+    pub(crate) fn scratch(&self, name: &str) -> PathBuf {
         self.description.scratch.join(name)
     }
 
     /// Returns a CLI that runs on `host`. All hosts share one CLI configuration.
-    pub fn operator(&self, host: &str) -> Result<Cli> {
+    pub(crate) fn operator(&self, host: &str) -> Result<Cli> {
         Cli::new(self.host(host)?, &self.scratch("operator"))
     }
 
     /// Keeps the demo running after this command exits.
-    pub fn stay(&mut self) -> Result<()> {
+    pub(crate) fn stay(&mut self) -> Result<()> {
         let holder = self.holder.as_mut().context("only the command that started the demo can keep it running")?;
         writeln!(holder.stdin.as_ref().context("the holder process has no stdin")?, "stay")?;
         Ok(())
     }
 
     /// Stops the demo and verifies that all its processes are gone.
-    pub fn down(&mut self) -> Result<()> {
+    pub(crate) fn down(&mut self) -> Result<()> {
         let connection =
             UnixStream::connect_addr(&holder::address()?).context("connecting to the demo's holder process")?;
         connection.set_read_timeout(Some(DOWN_WITHIN))?;
@@ -119,7 +119,7 @@ impl World {
     }
 
     /// Replaces this process with a shell, or with `command`, on one of the demo's hosts.
-    pub fn shell(&self, host: &str, command: &[String]) -> Result<()> {
+    pub(crate) fn shell(&self, host: &str, command: &[String]) -> Result<()> {
         self.host(host)?.namespace().enter()?;
         let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
         let (program, arguments) = match command {
@@ -140,7 +140,7 @@ impl World {
     }
 
     /// Prints the last lines of the agents' logs on stderr.
-    pub fn print_log_tails(&self) {
+    pub(crate) fn print_log_tails(&self) {
         for path in &self.description.logs {
             let log = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
             let lines: Vec<&str> = log.lines().collect();

@@ -25,7 +25,7 @@ pub(super) struct HostOffers {
 
 impl HostOffers {
     /// Adds the addresses of the interfaces `names` to `given`. No names stand for the interfaces with a default route.
-    pub async fn read(r: &Request, names: &[String], given: Vec<IpNet>) -> Result<Self, Refused> {
+    pub(crate) async fn read(r: &Request, names: &[String], given: Vec<IpNet>) -> Result<Self, Refused> {
         let links = offerable_links(r).await?;
         let chosen = choose(&links, names, "--host-to-host")?;
         wait_for_offers(r).await?;

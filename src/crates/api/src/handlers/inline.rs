@@ -24,7 +24,7 @@ pub(super) enum InlineChange {
 }
 
 impl InlineChange {
-    pub async fn read(r: &Request, request: &UpdateSite) -> Result<Self, Refused> {
+    pub(crate) async fn read(r: &Request, request: &UpdateSite) -> Result<Self, Refused> {
         let own = r.identity()?.peer_id;
         let old = r.node().store().read(|v| v.inline_settings(own))?;
         let turns_on = request.inline.unwrap_or(request.inline_interfaces.is_some());
@@ -62,12 +62,12 @@ impl InlineChange {
         Ok(Self::TurnOn(settings, own_addresses))
     }
 
-    pub fn turns_on(&self) -> bool {
+    pub(crate) fn turns_on(&self) -> bool {
         matches!(self, Self::TurnOn(..))
     }
 
     /// Changes a record. A server that becomes inline withdraws what `--host-to-host` has offered.
-    pub fn apply(self, record: &mut SiteRecord) {
+    pub(crate) fn apply(self, record: &mut SiteRecord) {
         match self {
             Self::None => {}
             Self::TurnOff => record.inline = None,

@@ -21,20 +21,20 @@ pub(super) struct Schemas {
 }
 
 impl Schemas {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { requests: schema::for_requests(), responses: schema::for_responses() }
     }
 
-    pub fn of_request(&mut self, schema: SchemaOf) -> Schema {
+    pub(crate) fn of_request(&mut self, schema: SchemaOf) -> Schema {
         schema(&mut self.requests)
     }
 
-    pub fn of_response(&mut self, schema: SchemaOf) -> Schema {
+    pub(crate) fn of_response(&mut self, schema: SchemaOf) -> Schema {
         schema(&mut self.responses)
     }
 
     /// Returns an OpenAPI parameter object for each query parameter.
-    pub fn of_query(&mut self, query: Parameters) -> Vec<Value> {
+    pub(crate) fn of_query(&mut self, query: Parameters) -> Vec<Value> {
         if query.names.is_empty() {
             return vec![];
         }
@@ -56,7 +56,7 @@ impl Schemas {
     }
 
     /// Returns every schema that the document refers to, by its name.
-    pub fn into_components(mut self) -> Map<String, Value> {
+    pub(crate) fn into_components(mut self) -> Map<String, Value> {
         self.add_optional_fields::<Applied>(&WITH_APPLIED);
         self.add_optional_fields::<Notices>(&WITH_NOTICES);
 

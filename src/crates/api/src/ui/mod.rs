@@ -12,7 +12,7 @@
 
 /// One file of the dashboard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct File {
+pub(crate) struct File {
     pub name: &'static str,
     pub text: &'static str,
 }
@@ -22,7 +22,7 @@ macro_rules! files {
 }
 
 /// The file that is served for `/ui/` itself.
-pub const INDEX: &str = "index.html";
+pub(crate) const INDEX: &str = "index.html";
 
 const FILES: &[File] = files! {
     "index.html" "style.css" "icon.svg" "app.js" "audit.js" "chart.js" "cluster.js" "doctor.js" "dom.js" "events.js"
@@ -30,12 +30,12 @@ const FILES: &[File] = files! {
     "perf.js" "services.js" "session.js" "sites.js" "topology.js" "usage.js"
 };
 
-pub fn file(name: &str) -> Option<&'static File> {
+pub(crate) fn file(name: &str) -> Option<&'static File> {
     FILES.iter().find(|file| file.name == name)
 }
 
 impl File {
-    pub fn media_type(&self) -> &'static str {
+    pub(crate) fn media_type(&self) -> &'static str {
         match self.name.rsplit('.').next() {
             Some("js") => "text/javascript; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",

@@ -22,7 +22,7 @@ type Extra = BTreeMap<String, Value>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Config {
+pub(crate) struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_cluster: Option<String>,
     #[serde(deserialize_with = "null_as_default")]
@@ -39,7 +39,7 @@ pub struct Config {
 /// A cluster's credential and peer addresses. The type does not implement `Debug`, because it holds a secret.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ClusterEntry {
+pub(crate) struct ClusterEntry {
     pub cluster_id: String,
     pub customer_id: String,
     pub client_id: String,
@@ -64,19 +64,19 @@ pub struct ClusterEntry {
 /// Records that a restricted member issued a credential. It names the credential, because a CLI of an earlier release
 /// keeps this record when it stores another one.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct RestrictedCredential {
+pub(crate) struct RestrictedCredential {
     pub client_id: String,
     pub issuer: PeerId,
 }
 
 /// Parses the id of a restricted member, and returns `None` for any other text.
-pub fn restricted_id(peer_id: &str) -> Option<PeerId> {
+pub(crate) fn restricted_id(peer_id: &str) -> Option<PeerId> {
     peer_id.parse().ok().filter(|id: &PeerId| id.is_restricted())
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PeerEntry {
+pub(crate) struct PeerEntry {
     pub peer_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -91,7 +91,7 @@ pub struct PeerEntry {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Preferences {
+pub(crate) struct Preferences {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output_format: Option<String>,
     /// The timeout for the CLI's API requests, in seconds.
@@ -126,18 +126,18 @@ fn seconds<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<u64>, D::Err
 }
 
 impl PeerEntry {
-    pub fn is_restricted(&self) -> bool {
+    pub(crate) fn is_restricted(&self) -> bool {
         restricted_id(&self.peer_id).is_some()
     }
 
     /// Returns the peer's addresses in order. Invalid addresses are skipped, and [`ClusterEntry::check_addresses`]
     /// reports them.
-    pub fn addresses(&self) -> Vec<Endpoint> {
+    pub(crate) fn addresses(&self) -> Vec<Endpoint> {
         self.address_texts().filter_map(|t| parse_agent_url(t).ok()).collect()
     }
 
     /// Returns the peer's addresses as written in the file, with the legacy `url` last.
-    pub fn address_texts(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn address_texts(&self) -> impl Iterator<Item = &String> {
         self.endpoints.iter().chain(Some(&self.url).filter(|u| !u.is_empty()))
     }
 
@@ -153,17 +153,17 @@ impl PeerEntry {
 
 impl ClusterEntry {
     /// Returns the restricted member that issued the credential, which is then valid only there.
-    pub fn restricted_issuer(&self) -> Option<PeerId> {
+    pub(crate) fn restricted_issuer(&self) -> Option<PeerId> {
         self.restricted_credential.as_ref().filter(|noted| noted.client_id == self.client_id).map(|noted| noted.issuer)
     }
 
-    pub fn set_restricted_issuer(&mut self, issuer: Option<PeerId>) {
+    pub(crate) fn set_restricted_issuer(&mut self, issuer: Option<PeerId>) {
         self.restricted_credential =
             issuer.map(|issuer| RestrictedCredential { client_id: self.client_id.clone(), issuer });
     }
 
     /// Returns whether the credential may be sent to `peer`.
-    pub fn is_for(&self, peer: &PeerEntry) -> bool {
+    pub(crate) fn is_for(&self, peer: &PeerEntry) -> bool {
         restricted_id(&peer.peer_id) == self.restricted_issuer()
     }
 
@@ -175,13 +175,13 @@ impl ClusterEntry {
 
     /// Returns a cluster's peers from the config file: the default peer first, followed by the others in their listed
     /// order.
-    pub fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
+    pub(crate) fn peers_in_order(&self) -> impl Iterator<Item = &PeerEntry> {
         let is_default = |p: &&PeerEntry| !self.default_peer.is_empty() && p.peer_id == self.default_peer;
         self.peers.iter().filter(is_default).chain(self.peers.iter().filter(move |p| !is_default(p)))
     }
 
     /// Returns the addresses of all peers in the order in which they are tried.
-    pub fn addresses(&self) -> Vec<Endpoint> {
+    pub(crate) fn addresses(&self) -> Vec<Endpoint> {
         let mut all: Vec<Endpoint> = Vec::new();
         for address in self.candidates().flat_map(PeerEntry::addresses) {
             if !all.contains(&address) {
@@ -193,7 +193,7 @@ impl ClusterEntry {
 
     /// Warns about each invalid peer endpoint in a cluster's entry of the config file. Fails instead if no valid
     /// endpoint remains.
-    pub fn check_addresses(&self, log: Log) -> Result<(), CliError> {
+    pub(crate) fn check_addresses(&self, log: Log) -> Result<(), CliError> {
         let texts = self.candidates().flat_map(PeerEntry::address_texts);
         let unusable = texts.filter_map(|text| {
             let reason = parse_agent_url(text).err()?;
@@ -211,21 +211,21 @@ impl ClusterEntry {
 
     /// Returns how many addresses at the start of [`Self::addresses`] belong to the peer that the CLI contacts first.
     /// The remaining addresses are used only for failover.
-    pub fn addresses_of_first(&self) -> usize {
+    pub(crate) fn addresses_of_first(&self) -> usize {
         let first = self.candidates().map(PeerEntry::addresses).find(|a| !a.is_empty()).unwrap_or_default();
         self.addresses().iter().take_while(|address| first.contains(address)).count()
     }
 
     /// Removes a peer from a cluster's entry in the config file, unless it is the only one, because the CLI would then
     /// have no agent to contact.
-    pub fn forget_peer(&mut self, peer_id: &str) {
+    pub(crate) fn forget_peer(&mut self, peer_id: &str) {
         if self.peers.iter().any(|p| p.peer_id != peer_id) {
             self.remove_peer(peer_id);
         }
     }
 
     /// Removes a peer and its pin. The last pin stays, because without pins the credential could be sent in plain HTTP.
-    pub fn remove_peer(&mut self, peer_id: &str) {
+    pub(crate) fn remove_peer(&mut self, peer_id: &str) {
         self.peers.retain(|p| p.peer_id != peer_id);
         if self.pinned_keys.len() > 1 {
             self.pinned_keys.remove(peer_id);
@@ -237,14 +237,14 @@ impl ClusterEntry {
 
     /// Pins the key of a member that is about to be listed, if the cluster has pins. A peer that is already listed
     /// without a pin may be an agent without TLS, and stays as it is.
-    pub fn pin_new_peer(&mut self, peer_id: &str, key: &str) {
+    pub(crate) fn pin_new_peer(&mut self, peer_id: &str, key: &str) {
         if !self.pinned_keys.is_empty() && !key.is_empty() && self.peers.iter().all(|p| p.peer_id != peer_id) {
             self.pinned_keys.insert(peer_id.to_owned(), key.to_owned());
         }
     }
 
     /// Adds a peer to a cluster's entry in the config file unless it is already there.
-    pub fn list_peer(&mut self, peer: PeerEntry) {
+    pub(crate) fn list_peer(&mut self, peer: PeerEntry) {
         if !self.peers.iter().any(|p| p.is_same(&peer)) {
             self.peers.push(peer);
         }
@@ -253,25 +253,25 @@ impl ClusterEntry {
 
 impl Config {
     /// Returns the path and content of the config file. The content is empty if the file does not exist.
-    pub fn of(globals: &Globals) -> Result<(PathBuf, Config), CliError> {
+    pub(crate) fn of(globals: &Globals) -> Result<(PathBuf, Config), CliError> {
         let path = path_or_default(globals.config.as_ref())?;
         let config = Config::read(&path)?.unwrap_or_default();
         Ok((path, config))
     }
 
     /// Returns whether the file chooses the agent for a command that names none. Otherwise that is the agent on this host.
-    pub fn decides_agent(&self) -> bool {
+    pub(crate) fn decides_agent(&self) -> bool {
         let is_outside = self.this_host_has_left && self.current_cluster.is_none();
         !self.clusters.is_empty() && !is_outside
     }
 
     /// Keeps the commands on a host that has left a cluster from acting on the next member in the list.
-    pub fn note_departure(&mut self, cluster: &str) {
+    pub(crate) fn note_departure(&mut self, cluster: &str) {
         self.this_host_has_left |= self.current_cluster.take_if(|current| current == cluster).is_some();
     }
 
     /// Makes this host's agent the default again, although it is now the last one in its cluster's list.
-    pub fn note_return(&mut self, own: &str) {
+    pub(crate) fn note_return(&mut self, own: &str) {
         self.this_host_has_left = false;
         let entry = self.current_cluster.as_ref().and_then(|key| self.clusters.get_mut(key));
         if let Some(entry) = entry.filter(|entry| entry.peers.iter().any(|peer| peer.peer_id == own)) {
@@ -279,12 +279,12 @@ impl Config {
         }
     }
 
-    pub fn has_pins(&self) -> bool {
+    pub(crate) fn has_pins(&self) -> bool {
         self.clusters.values().any(|cluster| !cluster.pinned_keys.is_empty())
     }
 
     /// Reads the config file. Returns `None` if it does not exist.
-    pub fn read(path: &Path) -> Result<Option<Config>, CliError> {
+    pub(crate) fn read(path: &Path) -> Result<Option<Config>, CliError> {
         let failed = |e: io::Error| CliError::config(format!("cannot read config file {}: {e}", path.display()));
         let text = match files::read_input(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -300,7 +300,7 @@ impl Config {
         Ok(Some(config))
     }
 
-    pub fn parse(text: &str) -> Result<Config, CliError> {
+    pub(crate) fn parse(text: &str) -> Result<Config, CliError> {
         if text.trim().is_empty() {
             return Ok(Config::default());
         }
@@ -313,12 +313,12 @@ impl Config {
         })
     }
 
-    pub fn render(&self) -> Result<String, CliError> {
+    pub(crate) fn render(&self) -> Result<String, CliError> {
         serde_saphyr::to_string(self).map_err(|e| CliError::config(format!("cannot write the config as YAML: {e}")))
     }
 
     /// Reads, modifies and writes the config file while holding its file lock.
-    pub fn update<T>(path: &Path, change: impl FnOnce(&mut Config) -> T) -> Result<T, CliError> {
+    pub(crate) fn update<T>(path: &Path, change: impl FnOnce(&mut Config) -> T) -> Result<T, CliError> {
         let failed = |e: io::Error| CliError::config(format!("cannot write config file {}: {e}", path.display()));
         let _lock = FileLock::acquire(path).map_err(failed)?;
         let mut config = Config::read(path)?.unwrap_or_default();
@@ -328,7 +328,11 @@ impl Config {
     }
 
     /// Modifies one cluster's entry in the config file, if that entry still exists.
-    pub fn update_cluster(path: &Path, key: &str, change: impl FnOnce(&mut ClusterEntry)) -> Result<(), CliError> {
+    pub(crate) fn update_cluster(
+        path: &Path,
+        key: &str,
+        change: impl FnOnce(&mut ClusterEntry),
+    ) -> Result<(), CliError> {
         Config::update(path, |config| {
             if let Some(entry) = config.clusters.get_mut(key) {
                 change(entry);
@@ -337,7 +341,7 @@ impl Config {
     }
 
     /// Returns the key under which the config file lists the cluster whose key, id or name is `wanted`.
-    pub fn find_cluster(&self, wanted: &str) -> Result<&str, CliError> {
+    pub(crate) fn find_cluster(&self, wanted: &str) -> Result<&str, CliError> {
         if let Some((key, _)) = self.clusters.get_key_value(wanted) {
             return Ok(key);
         }
@@ -360,7 +364,7 @@ impl Config {
     }
 
     /// Returns the key of the cluster that commands act on: `wanted` (from `--cluster`), or else the current cluster.
-    pub fn choose_cluster(&self, wanted: Option<&str>) -> Result<&str, CliError> {
+    pub(crate) fn choose_cluster(&self, wanted: Option<&str>) -> Result<&str, CliError> {
         let wanted = wanted.or(self.current_cluster.as_deref()).filter(|c| !c.is_empty());
         match wanted {
             Some(c) => self.find_cluster(c),
@@ -370,7 +374,7 @@ impl Config {
 
     /// Returns the key of the config file's cluster that has a peer at `address`. It prefers an entry whose credential
     /// that peer may get, and then the current cluster.
-    pub fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
+    pub(crate) fn cluster_at(&self, address: &Endpoint) -> Option<&str> {
         let current = self.current_cluster.as_deref().and_then(|c| self.clusters.get_key_value(c));
         let listings = current.into_iter().chain(&self.clusters).flat_map(|(key, entry)| {
             let there = entry.peers.iter().filter(|peer| peer.addresses().contains(address));
@@ -381,7 +385,7 @@ impl Config {
 
     /// Returns the entry that holds a credential. A restricted member can issue any client id, so another entry with
     /// the same one takes precedence.
-    pub fn holder_of(&self, client_id: &str) -> Option<(&String, &ClusterEntry)> {
+    pub(crate) fn holder_of(&self, client_id: &str) -> Option<(&String, &ClusterEntry)> {
         let holders = self.clusters.iter().filter(|(_, entry)| entry.client_id == client_id);
         holders.min_by_key(|(_, entry)| entry.restricted_issuer().is_some())
     }
@@ -391,7 +395,7 @@ impl Config {
     ///
     /// The agent was not bootstrapped until now, so it cannot belong to any older cluster and is removed from their
     /// peer lists. Those clusters keep their credentials, because peers that are not listed may still accept them.
-    pub fn add_bootstrapped(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
+    pub(crate) fn add_bootstrapped(&mut self, entry: ClusterEntry, set_current: bool) -> bool {
         for other in self.clusters.values_mut() {
             other.peers.retain(|p| !entry.peers.iter().any(|new| new.is_same(p)));
         }
@@ -407,7 +411,7 @@ impl Config {
 
     /// Stores a verified credential and makes its cluster the current one. The other fields of an existing entry are
     /// kept. Returns the key of the entry.
-    pub fn log_in(&mut self, new: ClusterEntry) -> String {
+    pub(crate) fn log_in(&mut self, new: ClusterEntry) -> String {
         if let Some(issuer) = new.restricted_issuer() {
             return self.log_in_restricted(new, issuer);
         }
@@ -451,7 +455,7 @@ impl Config {
 
     /// Returns the config file's entry for the cluster whose only peer is `peer_id`, as a bootstrap creates it. `peers
     /// add` merges that entry into the entry with the key `caller`, which is therefore never returned.
-    pub fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
+    pub(crate) fn newcomer(&self, caller: &str, peer_id: &str) -> Option<&ClusterEntry> {
         let is_it =
             |c: &ClusterEntry| matches!(c.peers.as_slice(), [only] if only.peer_id == peer_id && !only.is_restricted());
         self.clusters.iter().find(|(key, c)| key.as_str() != caller && is_it(c)).map(|(_, c)| c)
@@ -460,7 +464,7 @@ impl Config {
     /// Merges two cluster entries of the config file after `peers add`: the entry with the key `caller`, and the
     /// separate entry of the added peer. The result is stored under `surviving`, the id of the merged cluster
     /// (cli.md §5).
-    pub fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
+    pub(crate) fn fold_newcomer(&mut self, caller: &str, peer_id: &str, surviving: &str, credential: SharedCredential) {
         let newcomer_id = self.newcomer(caller, peer_id).map(|c| c.cluster_id.clone());
         let Some(mut merged) = self.clusters.remove(caller) else { return };
         let newcomer = newcomer_id.as_ref().and_then(|id| self.clusters.remove(id));
@@ -485,18 +489,18 @@ impl Config {
 /// Which credential to keep when `peers add` merges two clusters in the config file: the credential of the existing
 /// cluster, or the credential of the added peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SharedCredential {
+pub(crate) enum SharedCredential {
     Callers,
     Newcomers,
 }
 
-pub fn no_current_cluster() -> CliError {
+pub(crate) fn no_current_cluster() -> CliError {
     CliError::config("no current cluster set")
         .with_hint("run `arctic up --name NAME` on a host with a running agent, or pass --url")
 }
 
 /// Returns the path of the config file: the `--config` value, or else the default location.
-pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
+pub(crate) fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
     // Systemd units and containers may have no HOME, so fall back to the user database.
     let at_home =
         || std::env::home_dir().map(|home| home.join(".config/arctic/config.yaml")).filter(|p| p.is_absolute());
@@ -507,7 +511,7 @@ pub fn path_or_default(given: Option<&PathBuf>) -> Result<PathBuf, CliError> {
 }
 
 /// Builds the config file entry for a peer that is reachable at `addresses`.
-pub fn peer_entry(peer_id: &str, name: &str, addresses: &[Endpoint]) -> PeerEntry {
+pub(crate) fn peer_entry(peer_id: &str, name: &str, addresses: &[Endpoint]) -> PeerEntry {
     PeerEntry {
         peer_id: peer_id.to_owned(),
         name: name.to_owned(),

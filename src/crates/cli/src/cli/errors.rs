@@ -11,7 +11,7 @@ const FACT_MAX_CHARS: usize = 300;
 
 /// The CLI's exit codes (cli.md §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub(crate) enum Exit {
     Done = 0,
     General = 1,
     Usage = 2,
@@ -28,7 +28,7 @@ pub enum Exit {
 
 impl Exit {
     /// Returns the exit code for an API error code (api.md §1).
-    pub fn of_code(code: &str) -> Exit {
+    pub(crate) fn of_code(code: &str) -> Exit {
         match code {
             "UNAUTHORIZED" | "TOKEN_EXPIRED" | "FORBIDDEN" | "API_ACCESS_INTERNAL" => Exit::Denied,
             _ if code.starts_with("LICENSE_") || code.ends_with("_LIMIT_EXCEEDED") => Exit::Licensed,
@@ -42,7 +42,7 @@ impl Exit {
 /// An error that the CLI shows to the operator. Its first line is `Error: ` followed by `text`. For some errors, the
 /// specification prescribes the exact wording of `text`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct CliError {
+pub(crate) struct CliError {
     pub exit: Exit,
     pub text: String,
     pub facts: Vec<(String, String)>,
@@ -54,7 +54,7 @@ pub struct CliError {
 }
 
 impl CliError {
-    pub fn new(exit: Exit, code: &str, text: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, code: &str, text: impl Into<String>) -> Self {
         Self {
             exit,
             text: text.into(),
@@ -65,53 +65,53 @@ impl CliError {
             response: None,
         }
     }
-    pub fn usage(text: impl Into<String>) -> Self {
+    pub(crate) fn usage(text: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "USAGE", text)
     }
     /// Returns the error for a missing flag, such as `--service is required`.
-    pub fn missing(flag: &str) -> Self {
+    pub(crate) fn missing(flag: &str) -> Self {
         Self::new(Exit::Usage, "MISSING_FIELD", format!("{flag} is required"))
     }
-    pub fn not_found(text: impl Into<String>) -> Self {
+    pub(crate) fn not_found(text: impl Into<String>) -> Self {
         Self::new(Exit::General, "NOT_FOUND", text)
     }
-    pub fn config(text: impl Into<String>) -> Self {
+    pub(crate) fn config(text: impl Into<String>) -> Self {
         Self::new(Exit::Config, "CONFIG_INVALID", text)
     }
-    pub fn internal(text: impl Into<String>) -> Self {
+    pub(crate) fn internal(text: impl Into<String>) -> Self {
         Self::new(Exit::General, "INTERNAL", text)
     }
 
-    pub fn conflict(text: impl Into<String>) -> Self {
+    pub(crate) fn conflict(text: impl Into<String>) -> Self {
         Self::new(Exit::General, "CONFLICT", text)
     }
 
-    pub fn invalid_file(text: impl Into<String>) -> Self {
+    pub(crate) fn invalid_file(text: impl Into<String>) -> Self {
         Self::new(Exit::General, "FILE_INVALID", text)
     }
 
-    pub fn partial_failure(text: impl Into<String>) -> Self {
+    pub(crate) fn partial_failure(text: impl Into<String>) -> Self {
         Self::new(Exit::Degraded, "PARTIAL_FAILURE", text)
     }
 
-    pub fn with_fact(mut self, name: &str, value: impl Into<String>) -> Self {
+    pub(crate) fn with_fact(mut self, name: &str, value: impl Into<String>) -> Self {
         self.facts.push((name.to_owned(), value.into()));
         self
     }
-    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
+    pub(crate) fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into().into_boxed_str());
         self
     }
     /// Replaces the error's hint with "did you mean …?" if one of the `known` names is close to the mistyped name
     /// `typed`.
-    pub fn with_near<'a>(self, typed: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(crate) fn with_near<'a>(self, typed: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         match nearest(typed, known) {
             Some(near) => self.with_hint(format!("did you mean {near}?")),
             None => self,
         }
     }
     /// Replaces the error message, including in the object that `-j` prints.
-    pub fn with_text(mut self, text: &str) -> Self {
+    pub(crate) fn with_text(mut self, text: &str) -> Self {
         text.clone_into(&mut self.text);
         if let Some(response) = self.response.as_mut().and_then(|a| a.as_object_mut()) {
             response.insert(key!(ErrorBody.error).to_owned(), Value::from(text));
@@ -121,7 +121,7 @@ impl CliError {
 
     /// Builds the error for an HTTP error response. If the body is not an error object, the message gives the HTTP
     /// status.
-    pub fn from_response(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
+    pub(crate) fn from_response(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
         let mut json: Value = serde_json::from_slice(body).unwrap_or_default();
         let mut body = match arctic_api_types::json::read::<ErrorBody>(&json) {
             Ok(body) if json[key!(ErrorBody.error)].is_string() => body,
@@ -150,7 +150,7 @@ impl CliError {
     }
 
     /// Formats the error for the terminal, without a trailing newline.
-    pub fn render_text(&self, color: bool) -> String {
+    pub(crate) fn render_text(&self, color: bool) -> String {
         let (red, dim, plain) = if color { ("\x1b[31m", "\x1b[2m", "\x1b[0m") } else { ("", "", "") };
         let mut out = format!("{red}Error:{plain} {}", one_line(&self.text));
         let space = LINES_MAX - 2 - usize::from(self.hint.is_some());
@@ -169,7 +169,7 @@ impl CliError {
     }
 
     /// Returns the API's error object, or an object of the same shape for an error that arose in the CLI.
-    pub fn render_object(&self) -> Value {
+    pub(crate) fn render_object(&self) -> Value {
         if let Some(response) = &self.response {
             return Value::clone(response);
         }
@@ -222,11 +222,11 @@ fn detail_text(value: &Value) -> String {
 }
 
 /// Makes untrusted text safe to print on one line: replaces control characters with spaces and limits the length.
-pub fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     one_line_of(text, FACT_MAX_CHARS)
 }
 
-pub fn one_line_of(text: &str, max_chars: usize) -> String {
+pub(crate) fn one_line_of(text: &str, max_chars: usize) -> String {
     text.chars().take(max_chars).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 

@@ -24,28 +24,28 @@ fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
 }
 
 /// Returns `$XDG_CONFIG_HOME/arctic/config.yaml`, or else `~/.config/arctic/config.yaml`.
-pub fn default_config() -> Option<PathBuf> {
+pub(crate) fn default_config() -> Option<PathBuf> {
     base("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("arctic/config.yaml"))
 }
 
 /// Returns `$XDG_CACHE_HOME/arctic`, or else `~/.cache/arctic`.
-pub fn cache_dir() -> Option<PathBuf> {
+pub(crate) fn cache_dir() -> Option<PathBuf> {
     base("XDG_CACHE_HOME", ".cache").map(|dir| dir.join("arctic"))
 }
 
 /// Returns `$XDG_STATE_HOME/arctic`, or else `~/.local/state/arctic`.
-pub fn state_dir() -> Option<PathBuf> {
+pub(crate) fn state_dir() -> Option<PathBuf> {
     base("XDG_STATE_HOME", ".local/state").map(|dir| dir.join("arctic"))
 }
 
 /// Returns whether a file argument is `-`, which means stdin or stdout (cli.md §1).
-pub fn is_stdio(path: &Path) -> bool {
+pub(crate) fn is_stdio(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
 /// Fails if `path` means stdout and stdout is a terminal. `what` describes the secret or binary content for the error
 /// message.
-pub fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
+pub(crate) fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
     if is_stdio(path) && io::stdout().is_terminal() {
         let error = CliError::usage(format!("refusing to write {what} to a terminal"));
         return Err(error.with_hint("redirect stdout to a file or a pipe, or name a file instead of -"));
@@ -55,7 +55,7 @@ pub fn refuse_terminal(path: &Path, what: &str) -> Result<(), CliError> {
 
 /// Copies `content` to stdout. Unlike for ordinary output, a closed pipe is an error, because the copy would be
 /// incomplete.
-pub fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
+pub(crate) fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
     let mut out = io::stdout().lock();
     io::copy(&mut content, &mut out)?;
     out.flush()
@@ -63,12 +63,12 @@ pub fn copy_to_stdout(mut content: impl Read) -> io::Result<()> {
 
 /// A temporary file that holds data coming from stdin or going to stdout, for code that needs a real file path. It lies
 /// in a private directory, which is removed on drop.
-pub struct ScratchFile {
+pub(crate) struct ScratchFile {
     directory: PathBuf,
 }
 
 impl ScratchFile {
-    pub fn new(parent: &Path) -> io::Result<Self> {
+    pub(crate) fn new(parent: &Path) -> io::Result<Self> {
         let random = system_seed().map_err(|e| io::Error::other(e.to_string()))?;
         let directory = parent.join(format!(".arctic-{}", hex(&random[..8])));
         fs::DirBuilder::new().mode(0o700).create(&directory)?;
@@ -78,7 +78,7 @@ impl ScratchFile {
     /// Copies stdin to a new temporary file. If the input does not start with the file signature `magic`, copying stops
     /// after the first bytes, so that an endless stream of the wrong data cannot fill the disk. The caller then rejects
     /// the file.
-    pub fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
+    pub(crate) fn from_stdin(parent: &Path, magic: &[u8], mode: u32) -> io::Result<Self> {
         let mut stdin = io::stdin().lock();
         if stdin.is_terminal() {
             return Err(io::Error::other("stdin is a terminal; redirect a file or a pipe to it"));
@@ -94,7 +94,7 @@ impl ScratchFile {
         Ok(scratch)
     }
 
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.directory.join("file")
     }
 }
@@ -115,13 +115,13 @@ fn refuse_stdio(path: &Path) -> io::Result<()> {
 }
 
 /// Reads a text file, or stdin for `-`. Decodes it according to its byte-order mark and normalizes its line endings.
-pub fn read_input(path: &Path) -> io::Result<String> {
+pub(crate) fn read_input(path: &Path) -> io::Result<String> {
     read_text(path, INPUT_MAX_MIB)
 }
 
 /// Reads a compose file or saved plan like [`read_input`], but with a higher size limit. Fails after the first MiB if
 /// the content is evidently something else, such as a log or a disk image.
-pub fn read_cluster_file(path: &Path) -> io::Result<String> {
+pub(crate) fn read_cluster_file(path: &Path) -> io::Result<String> {
     read_text(path, CLUSTER_FILE_MAX_MIB)
 }
 
@@ -156,13 +156,13 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
 }
 
 /// Returns whether users other than the owner have any permission on the file.
-pub fn is_shared(path: &Path) -> io::Result<bool> {
+pub(crate) fn is_shared(path: &Path) -> io::Result<bool> {
     Ok(fs::metadata(path)?.permissions().mode() & 0o077 != 0)
 }
 
 /// Replaces a file atomically and durably, so that readers see either the old or the new content, even after a crash. A
 /// symbolic link is followed, not replaced. Missing directories are created with mode 0700.
-pub fn write_private(path: &Path, content: &str) -> io::Result<()> {
+pub(crate) fn write_private(path: &Path, content: &str) -> io::Result<()> {
     refuse_stdio(path)?;
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     let dir = directory_of(&target);
@@ -184,26 +184,26 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 /// Atomically replaces a file that is not secret, and preserves its permissions.
-pub fn replace(path: &Path, content: &str) -> io::Result<()> {
+pub(crate) fn replace(path: &Path, content: &str) -> io::Result<()> {
     let permissions = fs::metadata(path).map(|m| m.permissions()).ok();
     write_private(path, content)?;
     fs::set_permissions(path, permissions.unwrap_or_else(|| fs::Permissions::from_mode(0o644)))
 }
 
 /// Treats "file not found" as success in the result of a removal.
-pub fn gone(removed: io::Result<()>) -> io::Result<()> {
+pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
 /// Creates a file and syncs it to disk, after removing any file that an earlier attempt left at `path`.
-pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub(crate) fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     gone(fs::remove_file(path))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(content)?;
     file.sync_all()
 }
 
-pub fn make_private_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn make_private_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -211,17 +211,17 @@ pub fn make_private_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// An exclusive lock that keeps other processes from changing the same file. It is released on drop.
-pub struct FileLock(#[expect(dead_code, reason = "holds the file lock")] fs::File);
+pub(crate) struct FileLock(#[expect(dead_code, reason = "holds the file lock")] fs::File);
 
 impl FileLock {
-    pub fn acquire(path: &Path) -> io::Result<Self> {
+    pub(crate) fn acquire(path: &Path) -> io::Result<Self> {
         let file = Self::open(path)?;
         file.lock()?;
         Ok(Self(file))
     }
 
     /// Takes the exclusive lock for a file. Returns `None` if another process holds it, or if it cannot be created.
-    pub fn try_acquire(path: &Path) -> Option<Self> {
+    pub(crate) fn try_acquire(path: &Path) -> Option<Self> {
         let file = Self::open(path).ok()?;
         file.try_lock().ok()?;
         Some(Self(file))

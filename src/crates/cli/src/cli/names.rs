@@ -12,7 +12,7 @@ use arctic_core::model::{NameError, OrderBy, same_name};
 use std::{fmt::Display, str::FromStr};
 
 /// An object that a command-line argument can refer to by id or name.
-pub trait Named {
+pub(crate) trait Named {
     /// Returns the object's id and its name. The name is empty if the object has none.
     fn id_and_name(&self) -> (&str, &str);
 
@@ -62,13 +62,13 @@ impl Named for PeerEntry {
 }
 
 /// Returns the canonical id if `argument` is a complete id, in which case no lookup is needed.
-pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
+pub(crate) fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
     argument.parse::<I>().ok().map(|id| id.to_string())
 }
 
 /// Returns the id of the only object in `objects` that matches `argument`. `kind` starts the error message, as in
 /// `target peer not found`.
-pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -> Result<String, CliError> {
+pub(crate) fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -> Result<String, CliError> {
     let all = || objects.iter().map(T::id_and_name);
     let mut found = Vec::from_iter(all().filter(|(_, name)| !argument.is_empty() && same_name(name, argument)));
     if found.is_empty() {
@@ -96,12 +96,12 @@ fn is_id_prefix(argument: &str, prefix: &str, id: &str) -> bool {
 }
 
 /// Validates a new peer or service name with `check`, and reports a failure as a usage error.
-pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Result<(), CliError> {
+pub(crate) fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Result<(), CliError> {
     check(name).map_err(|e| CliError::usage(e.to_string()))
 }
 
 /// Sorts objects by name and then by id, which is the stable order of all lists (cli.md §2).
-pub fn sort_by_name(objects: &mut [impl Named]) {
+pub(crate) fn sort_by_name(objects: &mut [impl Named]) {
     objects.order_by(|a, b| {
         let ((a_id, a_name), (b_id, b_name)) = (a.id_and_name(), b.id_and_name());
         (a_name, a_id).cmp(&(b_name, b_id))
@@ -109,7 +109,7 @@ pub fn sort_by_name(objects: &mut [impl Named]) {
 }
 
 /// Describes a service in one line for a confirmation prompt.
-pub fn service_line(service: &Service) -> String {
+pub(crate) fn service_line(service: &Service) -> String {
     let count = service.route_count.or(service.routes.as_ref().map(Vec::len)).unwrap_or(0);
     format!("service {} ({}) with {}", service.name, service.id, counted(count, "route"))
 }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use std::time::Duration;
 
 /// Parses a duration such as `30s`, `500ms`, `2m`, `10min`, `2 hours` or a bare number of seconds. Zero is rejected.
-pub fn parse_duration(input: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(input: &str) -> Result<Duration, String> {
     let digits = input.find(|c: char| !c.is_ascii_digit()).unwrap_or(input.len());
     let (number, unit) = input.split_at(digits);
     let unit_ms = match unit.trim_start() {
@@ -27,7 +27,7 @@ pub fn parse_duration(input: &str) -> Result<Duration, String> {
 }
 
 /// Parses the value of `--confirm-within`, which is the time that the operator has to confirm a change.
-pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
+pub(crate) fn parse_confirm_within(input: &str) -> Result<Duration, String> {
     let within = parse_duration(input)?;
     if (CONFIRM_MIN..=CONFIRM_MAX).contains(&within) {
         Ok(within)
@@ -38,12 +38,12 @@ pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
 
 /// Parses a past time, given as an age such as `30m`, a date, or a date and time. A time without an offset is UTC, like
 /// every time that the CLI shows.
-pub fn parse_since(input: &str) -> Result<UnixTime, String> {
+pub(crate) fn parse_since(input: &str) -> Result<UnixTime, String> {
     parse_time_in(input, Zone::UTC)
 }
 
 /// Like [`parse_since`], but a date without an offset is one of `zone`.
-pub fn parse_time_in(input: &str, zone: Zone) -> Result<UnixTime, String> {
+pub(crate) fn parse_time_in(input: &str, zone: Zone) -> Result<UnixTime, String> {
     let start = input.replacen(' ', "T", 1);
     let parse = |text: String| UnixTime::parse_rfc3339(&text).ok();
     let with_seconds =
@@ -58,7 +58,7 @@ pub fn parse_time_in(input: &str, zone: Zone) -> Result<UnixTime, String> {
 }
 
 /// Parses a rate such as `500`, `500Mbit`, `1.5G` or `0` into whole Mbit/s.
-pub fn parse_rate_mbps(input: &str) -> Result<u32, String> {
+pub(crate) fn parse_rate_mbps(input: &str) -> Result<u32, String> {
     // A capital B means bytes. It is read as bits only in a unit that is written entirely in capitals, such as `MBPS`.
     if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
         return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
@@ -89,18 +89,18 @@ fn rate_mbps(input: &str) -> Option<u32> {
     u32::try_from(rate / 1000).ok().filter(|mbps| rate % 1000 == 0 && *mbps <= BANDWIDTH_MAX_MBPS)
 }
 
-pub fn parse_priority(input: &str) -> Result<u16, String> {
+pub(crate) fn parse_priority(input: &str) -> Result<u16, String> {
     let priority = parse_whole(input, u16::MAX.into()).and_then(|n| u16::try_from(n).ok());
     priority.ok_or_else(|| format!("expected {}", whole_number(u16::MAX.into())))
 }
 
-pub fn network(text: &str, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> Result<IpNet, CliError> {
+pub(crate) fn network(text: &str, parse: impl Fn(&str) -> Result<IpNet, CidrError>) -> Result<IpNet, CliError> {
     parse(text).map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
 
 /// Parses an optional CIDR flag, such as `--dest-cidr`. An empty string yields `Some(None)`, which clears the stored
 /// network.
-pub fn cleared_or(
+pub(crate) fn cleared_or(
     given: Option<&str>,
     parse: impl Fn(&str) -> Result<IpNet, CidrError>,
 ) -> Result<Option<Option<IpNet>>, CliError> {
@@ -108,34 +108,34 @@ pub fn cleared_or(
     given.map(read).transpose()
 }
 
-pub fn parse_filter(input: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_filter(input: &str) -> Result<(String, String), String> {
     let (key, value) = input.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Parses an agent address of the form `http://host:port`, `https://host:port`, `host:port` or `host`.
-pub fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
+pub(crate) fn parse_agent_url(input: &str) -> Result<Endpoint, String> {
     input.parse::<Endpoint>().map_err(|e| e.reason.to_owned())
 }
 
 /// Parses the value of `--url` like [`parse_agent_url`], but rejects a malformed IPv4 address such as `10.91.0`. The
 /// resolver might read it as another host's address, and the CLI would send its credential there.
-pub fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
+pub(crate) fn parse_typed_agent_url(input: &str) -> Result<Endpoint, String> {
     Endpoint::typed(input).map_err(|e| e.reason.to_owned())
 }
 
-pub fn is_https(url: &str) -> bool {
+pub(crate) fn is_https(url: &str) -> bool {
     url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
 }
 
 /// Returns the URL under which the CLI stores and shows an agent. The scheme does
 /// not keep the CLI from using TLS.
-pub fn agent_url(endpoint: &Endpoint) -> String {
+pub(crate) fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")
 }
 
 /// Parses an optional field of a response. A value that this version cannot parse counts as absent.
-pub fn parsed<T: std::str::FromStr>(text: &Option<String>) -> Option<T> {
+pub(crate) fn parsed<T: std::str::FromStr>(text: &Option<String>) -> Option<T> {
     text.as_ref()?.parse().ok()
 }
 

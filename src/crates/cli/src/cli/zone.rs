@@ -2,28 +2,29 @@
 
 use arctic_core::model::UnixTime;
 
-pub const HOUR_S: u64 = 60 * 60;
-pub const DAY_S: u64 = 24 * HOUR_S;
+pub(crate) const HOUR_S: u64 = 60 * 60;
+pub(crate) const DAY_S: u64 = 24 * HOUR_S;
 
 /// Returns a zone's offset from UTC in seconds at a time, and its name then.
 #[derive(Clone, Copy)]
-pub struct Zone(pub fn(UnixTime) -> (i64, String));
+pub(crate) struct Zone(pub fn(UnixTime) -> (i64, String));
 
 impl Zone {
-    pub const UTC: Self = Self(|_| (0, "UTC".to_owned()));
-    pub const LOCAL: Self = Self(|at| arctic_linux::time_zone::local_offset(at).unwrap_or_else(|| (Self::UTC.0)(at)));
+    pub(crate) const UTC: Self = Self(|_| (0, "UTC".to_owned()));
+    pub(crate) const LOCAL: Self =
+        Self(|at| arctic_linux::time_zone::local_offset(at).unwrap_or_else(|| (Self::UTC.0)(at)));
 
-    pub fn name(self, at: UnixTime) -> String {
+    pub(crate) fn name(self, at: UnixTime) -> String {
         (self.0)(at).1
     }
 
     /// Returns what a clock of this zone shows at `at`, as if that were UTC.
-    pub fn wall_time(self, at: UnixTime) -> UnixTime {
+    pub(crate) fn wall_time(self, at: UnixTime) -> UnixTime {
         UnixTime::from_secs(at.as_secs().saturating_add_signed((self.0)(at).0))
     }
 
     /// Returns the instant at which a clock of this zone shows `wall`.
-    pub fn instant(self, wall: UnixTime) -> UnixTime {
+    pub(crate) fn instant(self, wall: UnixTime) -> UnixTime {
         let by_offset_at = |at| UnixTime::from_secs(wall.as_secs().saturating_add_signed(-(self.0)(at).0));
         let (first, second) = (by_offset_at(by_offset_at(wall)), by_offset_at(by_offset_at(by_offset_at(wall))));
         // The two differ for a time that the clocks skip, which then stands for the end of the gap.
@@ -31,18 +32,18 @@ impl Zone {
     }
 
     /// Returns the start of the stored hour that is nearest to an hour of a day. Days are counted from 1970.
-    pub fn start_of(self, day: u64, hour: u64) -> UnixTime {
+    pub(crate) fn start_of(self, day: u64, hour: u64) -> UnixTime {
         let exact = self.instant(UnixTime::from_secs(day * DAY_S + hour * HOUR_S));
         UnixTime::from_secs((exact.as_secs() + HOUR_S / 2 - 1) / HOUR_S * HOUR_S)
     }
 
     /// Returns the day to which the stored hour that begins at `start` belongs.
-    pub fn day_of(self, start: UnixTime) -> u64 {
+    pub(crate) fn day_of(self, start: UnixTime) -> u64 {
         (self.wall_time(start).as_secs() + HOUR_S / 2) / DAY_S
     }
 
     /// Formats an instant as `2026-01-31 22:00 AEDT`.
-    pub fn text(self, at: UnixTime) -> String {
+    pub(crate) fn text(self, at: UnixTime) -> String {
         format!("{} {}", self.wall_time(at).to_string()[..16].replace('T', " "), self.name(at))
     }
 }

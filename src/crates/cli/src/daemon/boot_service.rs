@@ -12,7 +12,7 @@ const UNIT_FILE: &str = "/etc/systemd/system/arctic-guard.service";
 const UNIT_LINK: &str = "/etc/systemd/system/arctic.service.wants/arctic-guard.service";
 
 /// Adds the systemd unit for the program in `/usr/local/bin`. A unit that the operator has masked stays masked.
-pub fn add_unit() -> io::Result<()> {
+pub(crate) fn add_unit() -> io::Result<()> {
     if !Path::new(UNIT_FILE).is_symlink() && !fs::read(UNIT_FILE).is_ok_and(|found| found == UNIT.as_bytes()) {
         let partial = format!("{UNIT_FILE}.new");
         fs::write(&partial, UNIT)?;
@@ -29,7 +29,7 @@ pub fn add_unit() -> io::Result<()> {
 }
 
 /// Removes what [`add_unit`] has added. An operator's copy of the packaged unit has the same path, and stays.
-pub fn remove_unit() -> io::Result<()> {
+pub(crate) fn remove_unit() -> io::Result<()> {
     if !fs::read_to_string(UNIT_FILE).is_ok_and(|unit| unit.contains("/usr/local/bin/arctic")) {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use std::{collections::BTreeSet, fs, time::Duration};
 
 /// The variable name, the default and the description of each setting.
-pub const JOIN_SETTINGS: [(&str, &str, &str); 6] = [
+pub(crate) const JOIN_SETTINGS: [(&str, &str, &str); 6] = [
     ("JOIN", "none", "invitation with which a new agent joins its cluster"),
     ("JOIN_NAME", "the host name", "name under which it joins"),
     ("JOIN_ADVERTISE", "none", "networks that it offers at first"),
@@ -29,7 +29,7 @@ const CORRECT: &str = "Correct the setting, and restart the agent.";
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-pub struct FirstStart {
+pub(crate) struct FirstStart {
     invitation: Invitation,
     name: Option<String>,
     site: SiteRecord,
@@ -39,7 +39,7 @@ pub struct FirstStart {
 
 impl FirstStart {
     /// Reads the settings. Returns `None` if they have no invitation.
-    pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, ConfigError> {
+    pub(crate) fn read(get: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, ConfigError> {
         let get = |variable| get(variable).map(|v| without_quotes(v.trim()).to_owned()).filter(|v| !v.is_empty());
         let invalid = |variable, reason: &dyn ToString| {
             let value = get(variable).filter(|_| variable != "JOIN").unwrap_or("…".to_owned());
@@ -149,7 +149,7 @@ fn find_fault() -> Option<String> {
 
 /// Joins if the environment has an invitation. This never gives up, because nobody may be there to start it again, and
 /// the network, the clock or the inviting host can take any time to be ready.
-pub async fn join(node: Node) {
+pub(crate) async fn join(node: Node) {
     let report = |cause: String, fix: String| {
         let cause = format!("cannot join the cluster: {cause}");
         node.findings().set("first start", vec![Finding::new("config.settings", cause, fix)]);

@@ -4,8 +4,8 @@
 pub(crate) mod boot_service;
 mod first_start;
 pub mod ports;
-pub mod preflight;
-pub mod settings_file;
+pub(crate) mod preflight;
+pub(crate) mod settings_file;
 pub(crate) mod supervisor;
 
 use arctic_api::tls::{CertificateError, api_certificate};
@@ -197,7 +197,7 @@ async fn report_settings(findings: Findings) {
 }
 
 /// Removes the kernel state left by an agent that was killed or that ran with `ON_STOP=keep`.
-pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
+pub(crate) async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
     Ok(clear_kernel_state(&open_kernel(config)?, config.fwmark_mask).await?)
 }

@@ -21,7 +21,7 @@ pub enum Port {
 
 /// Why a TCP or UDP port counts as available to a new agent that is about to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Available {
+pub(crate) enum Available {
     Free,
     HeldByAgent,
     /// The port is in use, and this process lacks the permission to see whether the agent holds it.
@@ -57,7 +57,7 @@ impl Port {
 
     /// Tests whether the agent could bind `address`, by opening the same kind of socket and closing it again. The
     /// socket gets no fwmark, because setting one needs privileges.
-    pub async fn try_bind(self, address: SocketAddr) -> io::Result<()> {
+    pub(crate) async fn try_bind(self, address: SocketAddr) -> io::Result<()> {
         match self {
             Self::Api => TokioNet::new(None).listen(address).await.map(drop),
             Self::Tproxy => sockets::wan_listener(address.port(), 0).map(drop),
@@ -66,7 +66,7 @@ impl Port {
     }
 
     /// Checks whether a new agent could use this port. Fails with the error that the agent would get.
-    pub async fn examine(self, config: &Config, agent_runs: bool) -> io::Result<Available> {
+    pub(crate) async fn examine(self, config: &Config, agent_runs: bool) -> io::Result<Available> {
         let address = self.address(config);
         match self.try_bind(address).await {
             Ok(()) => Ok(Available::Free),

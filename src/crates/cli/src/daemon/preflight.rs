@@ -1,7 +1,7 @@
 //! Checks that a new agent can start before the running agent drains, so that a failed reload closes no connections.
 //! Nothing here changes the host.
 
-pub use arctic_node::stored_membership;
+pub(crate) use arctic_node::stored_membership;
 
 use super::ports::Port;
 use arctic_api::tls::{CertificateError, supplied_certificate};
@@ -37,7 +37,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    pub fn of_port(port: Port, address: SocketAddr, source: io::Error) -> Self {
+    pub(crate) fn of_port(port: Port, address: SocketAddr, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::AddrNotAvailable => Self::ForeignAddress(address.ip()),
             _ => Self::Port { port, address, source },
@@ -46,7 +46,7 @@ impl Obstacle {
 }
 
 /// Checks that an agent with `config` can replace the running agent, which reported `state`.
-pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result<(), Obstacle> {
+pub(crate) async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result<(), Obstacle> {
     // Check only a new directory, because a full or read-only disk does not stop an agent whose data already exists.
     if !config.data_dir.is_dir() {
         check_data_dir(&config.data_dir).map_err(StartError::from)?;

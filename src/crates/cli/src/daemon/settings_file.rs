@@ -8,14 +8,14 @@ use arctic_core::model::{Finding, nearest};
 use arctic_node::{Config, SETTINGS};
 use std::{io, ops::Range};
 
-pub const PATH: &str = "/etc/arctic/agent.env";
+pub(crate) const PATH: &str = "/etc/arctic/agent.env";
 /// The names of the agent settings whose value is a file system path.
-pub const PATH_SETTINGS: [&str; 4] = ["DATA_DIR", "RECOVERY_TOKEN_PATH", "API_TLS_CERT", "API_TLS_KEY"];
+pub(crate) const PATH_SETTINGS: [&str; 4] = ["DATA_DIR", "RECOVERY_TOKEN_PATH", "API_TLS_CERT", "API_TLS_KEY"];
 /// The standard variable that names the certificate authorities of webhooks.
 const TRUSTED_CERTIFICATES: &str = "SSL_CERT_FILE";
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-pub struct SettingsFile {
+pub(crate) struct SettingsFile {
     bytes: Vec<u8>,
     entries: Vec<Entry>,
 }
@@ -41,13 +41,13 @@ struct Value {
 /// A line of the agent's settings file that does not have its intended effect. The reason quotes only known settings,
 /// because other lines may contain secrets.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Problem {
+pub(crate) struct Problem {
     pub line: usize,
     pub reason: String,
 }
 
 impl Problem {
-    pub fn finding(&self) -> Finding {
+    pub(crate) fn finding(&self) -> Finding {
         Finding::new("config.settings", self.to_string(), format!("$EDITOR {PATH}"))
     }
 }
@@ -59,17 +59,17 @@ impl std::fmt::Display for Problem {
 }
 
 /// Returns the variable name, the default and the description of every setting, including those for the first start.
-pub fn all_settings() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+pub(crate) fn all_settings() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     SETTINGS.iter().copied().chain(JOIN_SETTINGS)
 }
 
-pub fn is_setting(name: &str) -> bool {
+pub(crate) fn is_setting(name: &str) -> bool {
     all_settings().any(|(known, ..)| known == name)
 }
 
 impl SettingsFile {
     /// Reads this host's settings file. Returns `None` if it does not exist.
-    pub fn read() -> io::Result<Option<Self>> {
+    pub(crate) fn read() -> io::Result<Option<Self>> {
         match std::fs::read(PATH) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(|bytes| Some(Self::parse(bytes))),
@@ -77,7 +77,7 @@ impl SettingsFile {
     }
 
     /// Parses the agent's settings file from bytes, because its comments may be in any encoding.
-    pub fn parse(bytes: Vec<u8>) -> Self {
+    pub(crate) fn parse(bytes: Vec<u8>) -> Self {
         let (mut entries, mut start, mut line) = (Vec::new(), 0, 1);
         let mut backslash_comment_line = None;
         while start < bytes.len() {
@@ -113,12 +113,12 @@ impl SettingsFile {
         Self { bytes, entries }
     }
 
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
     /// Returns the value that systemd assigns to the variable `name`.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.last(name)?.value.as_ref().map(|value| value.text.as_str())
     }
 
@@ -130,7 +130,7 @@ impl SettingsFile {
     }
 
     /// Returns the number of the line in the settings file that determines the value of the variable `name`.
-    pub fn line_of(&self, name: &str) -> Option<usize> {
+    pub(crate) fn line_of(&self, name: &str) -> Option<usize> {
         self.last(name).map(|entry| entry.line)
     }
 
@@ -140,7 +140,7 @@ impl SettingsFile {
 
     /// Returns a copy of the settings file in which `NAME=value` replaces the effective assignment of `name`, or is
     /// appended. All other lines are unchanged.
-    pub fn with(&self, name: &str, value: &str) -> Self {
+    pub(crate) fn with(&self, name: &str, value: &str) -> Self {
         let (mut bytes, assignment) = (self.bytes.clone(), format!("{name}={value}"));
         if bytes.last().is_some_and(|last| *last != b'\n') {
             bytes.push(b'\n');
@@ -152,7 +152,7 @@ impl SettingsFile {
         Self::parse(bytes)
     }
 
-    pub fn problems(&self) -> Vec<Problem> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let problem = |entry: &Entry| Some(Problem { line: entry.line, reason: self.problem_of(entry)? });
         self.entries.iter().filter_map(problem).collect()
     }
@@ -176,7 +176,7 @@ impl SettingsFile {
 
     /// Returns a problem for each valid setting whose value in the settings file differs from the value that the
     /// running agent uses. This happens after the file is edited and before the agent is reloaded.
-    pub fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
+    pub(crate) fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
         let differs =
             |name: &str| environment(name).as_deref().unwrap_or_default() != self.get(name).unwrap_or_default();
         let valid = SETTINGS.iter().filter_map(|(name, ..)| self.last(name)).filter(|e| self.problem_of(e).is_none());

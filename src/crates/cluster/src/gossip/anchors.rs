@@ -52,7 +52,7 @@ pub(super) struct Report {
 }
 
 impl Anchors {
-    pub fn forget(&mut self, peer: PeerId) {
+    pub(crate) fn forget(&mut self, peer: PeerId) {
         self.chosen.remove(&peer);
         self.reports.retain(|_, report| report.anchor != peer);
     }

@@ -128,13 +128,13 @@ impl Comparisons {
         self.running.values().all(|at| now >= *at + STALLED_AFTER)
     }
 
-    pub fn forget(&mut self, peer: PeerId) {
+    pub(crate) fn forget(&mut self, peer: PeerId) {
         self.running.remove(&peer);
         self.served.remove(&peer);
         self.waiting.retain(|p| *p != peer);
     }
 
-    pub fn decline(&mut self, key: &RecordKey, head: RecordHead, awaited: Option<PeerId>) {
+    pub(crate) fn decline(&mut self, key: &RecordKey, head: RecordHead, awaited: Option<PeerId>) {
         if self.declined.len() < DECLINED_MAX_RECORDS {
             self.declined.insert((Registry::of(&key.kind), TriePath::of(key)), (head, awaited));
         }
@@ -142,12 +142,12 @@ impl Comparisons {
 
     /// Clears the list of rejected records, so that gossip fetches them again. Call it when trust or revocations
     /// change, because the records may be acceptable now.
-    pub fn reconsider(&mut self) {
+    pub(crate) fn reconsider(&mut self) {
         self.declined.clear();
     }
 
     /// Does [`Self::reconsider`], except for the records whose owners are still not trusted.
-    pub fn reconsider_with(&mut self, is_trusted: impl Fn(PeerId) -> bool) {
+    pub(crate) fn reconsider_with(&mut self, is_trusted: impl Fn(PeerId) -> bool) {
         self.declined.retain(|_, (_, awaited)| awaited.is_some_and(|owner| !is_trusted(owner)));
     }
 
@@ -171,11 +171,11 @@ pub(super) struct RecordBatch {
 }
 
 impl RecordBatch {
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes >= RECORDS_MAX_BYTES || self.records.len() >= RECORDS_MAX_COUNT
     }
 
-    pub fn put(&mut self, entry: &Entry) {
+    pub(crate) fn put(&mut self, entry: &Entry) {
         self.bytes += entry.wire_bytes;
         self.records.push(entry.record.clone());
     }

@@ -116,12 +116,12 @@ impl Gossip {
     }
 
     /// Returns whether the cluster is so large that this agent leaves most peers to its anchors.
-    pub fn relies_on_anchors(&self) -> bool {
+    pub(crate) fn relies_on_anchors(&self) -> bool {
         self.contacts.since.is_some() && self.contacts.size > FEW_PEERS
     }
 
     /// Returns the number of peers if there are so many that their joins must be paced.
-    pub fn fleet_size(&self) -> Option<u32> {
+    pub(crate) fn fleet_size(&self) -> Option<u32> {
         (self.relies_on_anchors() && self.contacts.size >= PACED_JOINS_MIN_PEERS).then_some(self.contacts.size as u32)
     }
 

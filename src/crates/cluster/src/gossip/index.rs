@@ -32,7 +32,7 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Creates the index entry for a record. Returns `None` if the record's body cannot be converted to canonical JSON.
-    pub fn new(record: impl Into<Arc<Record>>) -> Option<Self> {
+    pub(crate) fn new(record: impl Into<Arc<Record>>) -> Option<Self> {
         let record = record.into();
         let canonical = arctic_core::wire::canonical::to_canonical(&record.body).ok()?;
         let head = RecordHead { version: record.version, hash: Sha256::digest(&canonical).into() };
@@ -41,7 +41,7 @@ impl Entry {
         Some(Self { record, head, wire_bytes: canonical.len() + ENVELOPE_MAX_BYTES, path, is_automatic })
     }
 
-    pub fn load(&self) -> Load {
+    pub(crate) fn load(&self) -> Load {
         Load { records: 1, bytes: self.wire_bytes as u32 }
     }
 }
@@ -72,24 +72,24 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub fn with(self, more: Self) -> Self {
+    pub(crate) fn with(self, more: Self) -> Self {
         Self { records: self.records + more.records, bytes: self.bytes.saturating_add(more.bytes) }
     }
 
-    pub fn without(self, less: Self) -> Self {
+    pub(crate) fn without(self, less: Self) -> Self {
         Self { records: self.records - less.records, bytes: self.bytes.saturating_sub(less.bytes) }
     }
 
     /// Returns whether the record count and byte count stay within `max` after adding `more`. A count that does not
     /// grow passes even if it is already over the limit.
-    pub fn has_capacity(self, more: Self, max: Self) -> bool {
+    pub(crate) fn has_capacity(self, more: Self, max: Self) -> bool {
         let all = self.with(more);
         (more.records == 0 || all.records <= max.records) && (more.bytes == 0 || all.bytes <= max.bytes)
     }
 }
 
 impl Index {
-    pub fn trie(&self, registry: Registry) -> &Trie {
+    pub(crate) fn trie(&self, registry: Registry) -> &Trie {
         &self.tries[registry as usize]
     }
 
@@ -97,21 +97,21 @@ impl Index {
         &mut self.tries[registry as usize]
     }
 
-    pub fn get(&self, key: &RecordKey) -> Option<&Entry> {
+    pub(crate) fn get(&self, key: &RecordKey) -> Option<&Entry> {
         self.trie(Registry::of(&key.kind)).get(key)
     }
 
-    pub fn record(&self, key: &RecordKey) -> Option<&Record> {
+    pub(crate) fn record(&self, key: &RecordKey) -> Option<&Record> {
         self.get(key).map(|entry| entry.record.as_ref())
     }
 
-    pub fn head(&self, key: &RecordKey) -> Option<RecordHead> {
+    pub(crate) fn head(&self, key: &RecordKey) -> Option<RecordHead> {
         self.get(key).map(|entry| entry.head)
     }
 
     /// Stores `entry` in the gossip index if it supersedes the stored record with the same key, and returns whether it
     /// was stored.
-    pub fn offer(&mut self, entry: Entry) -> bool {
+    pub(crate) fn offer(&mut self, entry: Entry) -> bool {
         let owner = entry.record.key.owner;
         let trie = self.trie_mut(Registry::of(&entry.record.key.kind));
         if !entry.head.is_news(trie.get(&entry.record.key).map(|held| held.head)) {
@@ -125,7 +125,7 @@ impl Index {
         true
     }
 
-    pub fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
+    pub(crate) fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
         let entry = self.trie_mut(Registry::of(&key.kind)).remove(key)?;
         self.digests = None;
         if let Some(owned) = self.owners.get_mut(&key.owner) {
@@ -134,43 +134,43 @@ impl Index {
         Some(entry)
     }
 
-    pub fn owned(&self, owner: PeerId) -> Load {
+    pub(crate) fn owned(&self, owner: PeerId) -> Load {
         self.owners.get(&owner).copied().unwrap_or_default()
     }
 
-    pub fn owner_count(&self) -> usize {
+    pub(crate) fn owner_count(&self) -> usize {
         self.owners.len()
     }
 
-    pub fn owners(&self) -> impl Iterator<Item = (PeerId, Load)> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (PeerId, Load)> {
         self.owners.iter().map(|(owner, owned)| (*owner, *owned))
     }
 
     /// Returns the records of a gossip registry, ordered by their position in its Merkle trie.
-    pub fn of_registry(&self, registry: Registry) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn of_registry(&self, registry: Registry) -> impl Iterator<Item = &Entry> {
         self.trie(registry).iter()
     }
 
     /// Describes a range of records for a gossip comparison: by a summary of each record if there are few, and
     /// otherwise by the digests of its subranges.
-    pub fn part(&self, registry: Registry, prefix: Prefix, salt: &Salt) -> Part {
+    pub(crate) fn part(&self, registry: Registry, prefix: Prefix, salt: &Salt) -> Part {
         match self.trie(registry).view(&prefix) {
             View::Branch(digests) => Part::Branch(prefix, Box::new(digests.map(|digest| salt.short(&digest)))),
             View::Leaf(entries) => Part::Leaf(prefix, entries.iter().map(|e| salt.head(&e.path, &e.head)).collect()),
         }
     }
 
-    pub fn records(&self) -> impl Iterator<Item = &Record> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
         self.tries.iter().flat_map(|trie| trie.iter().map(|entry| entry.record.as_ref()))
     }
 
-    pub fn keys_of_owners(&self, owners: &BTreeSet<PeerId>) -> Vec<RecordKey> {
+    pub(crate) fn keys_of_owners(&self, owners: &BTreeSet<PeerId>) -> Vec<RecordKey> {
         self.records().map(|record| &record.key).filter(|key| owners.contains(&key.owner)).cloned().collect()
     }
 
     /// Recomputes and caches the registry digests that changed records have invalidated. Call it after changing
     /// records, or every read of the digests will compute them again.
-    pub fn refresh_digests(&mut self) {
+    pub(crate) fn refresh_digests(&mut self) {
         if self.digests.is_none() {
             for trie in &mut self.tries {
                 trie.settle();
@@ -189,17 +189,17 @@ impl Index {
         }
     }
 
-    pub fn digests(&self) -> Digests {
+    pub(crate) fn digests(&self) -> Digests {
         *self.shared_digests()
     }
 
     /// Returns the registry digests behind an `Arc`, so that the per-peer state of all peers that are in sync can share
     /// one copy.
-    pub fn shared_digests(&self) -> Arc<Digests> {
+    pub(crate) fn shared_digests(&self) -> Arc<Digests> {
         self.digests.clone().unwrap_or_else(|| Arc::new(self.compute_digests()))
     }
 
-    pub fn registry_state(&self, registry: Registry) -> RegistryState {
+    pub(crate) fn registry_state(&self, registry: Registry) -> RegistryState {
         let live = |e: &&Entry| !e.record.deleted && e.record.key.kind == registry.main_kind();
         RegistryState { count: self.of_registry(registry).filter(live).count(), digest: self.digests().get(registry) }
     }

@@ -45,16 +45,16 @@ struct Rival {
 }
 
 impl Copies {
-    pub fn are_two(&self, peer: PeerId, now: Mono) -> bool {
+    pub(crate) fn are_two(&self, peer: PeerId, now: Mono) -> bool {
         self.rivals.get(&peer).is_some_and(|r| r.is_second && now - r.last < RIVAL_FORGOTTEN_AFTER)
     }
 
     /// Returns whether `peer` rejects this agent as a duplicate identity. Such a rejection also shows that the peer is reachable.
-    pub fn is_refused_by(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_refused_by(&self, peer: PeerId) -> bool {
         self.refusals.contains_key(&peer)
     }
 
-    pub fn forget(&mut self, peer: PeerId) {
+    pub(crate) fn forget(&mut self, peer: PeerId) {
         self.rivals.remove(&peer);
         self.refusals.remove(&peer);
     }

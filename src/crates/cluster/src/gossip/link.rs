@@ -79,7 +79,7 @@ pub(super) struct Work {
 }
 
 impl Link {
-    pub fn new(peer: PeerId, key: PublicKey, heartbeat_at: Mono, last_seen: Option<Mono>) -> Self {
+    pub(crate) fn new(peer: PeerId, key: PublicKey, heartbeat_at: Mono, last_seen: Option<Mono>) -> Self {
         Self {
             peer,
             key,
@@ -93,100 +93,100 @@ impl Link {
         }
     }
 
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         self.peer
     }
 
     /// Returns when the peer was last known to be alive, from a direct message or an anchor's report.
-    pub fn last_seen(&self) -> Option<Mono> {
+    pub(crate) fn last_seen(&self) -> Option<Mono> {
         self.last_seen
     }
 
-    pub fn is_healthy(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.is_healthy
     }
 
     /// Sets whether the peer is healthy, and clears the flag that says it has stopped.
-    pub fn set_healthy(&mut self, healthy: bool) {
+    pub(crate) fn set_healthy(&mut self, healthy: bool) {
         self.is_healthy = healthy;
         self.has_stopped = false;
     }
 
     /// Returns whether the peer announced its shutdown and no restarted agent of that peer has sent a message since.
-    pub fn has_stopped(&self) -> bool {
+    pub(crate) fn has_stopped(&self) -> bool {
         self.has_stopped
     }
 
     /// Records that the peer announced its shutdown at time `at`.
-    pub fn stopped(&mut self, at: Mono) {
+    pub(crate) fn stopped(&mut self, at: Mono) {
         self.saw(at);
         self.set_healthy(false);
         self.has_stopped = true;
     }
 
-    pub fn saw(&mut self, at: Mono) {
+    pub(crate) fn saw(&mut self, at: Mono) {
         self.last_seen = Some(at);
     }
 
-    pub fn heard(&self) -> Option<&Heard> {
+    pub(crate) fn heard(&self) -> Option<&Heard> {
         self.heard.as_ref()
     }
 
-    pub fn heard_mut(&mut self) -> Option<&mut Heard> {
+    pub(crate) fn heard_mut(&mut self) -> Option<&mut Heard> {
         self.heard.as_mut()
     }
 
     /// Returns the registry digests that the peer last reported.
-    pub fn digests(&self) -> Option<&Arc<Digests>> {
+    pub(crate) fn digests(&self) -> Option<&Arc<Digests>> {
         self.digests.as_ref()
     }
 
     /// Stores the registry digests that the peer reported. If they equal the local digests `ours`, that allocation is
     /// shared to save memory.
-    pub fn set_digests(&mut self, digests: &Digests, ours: &Arc<Digests>) {
+    pub(crate) fn set_digests(&mut self, digests: &Digests, ours: &Arc<Digests>) {
         let shared = if **ours == *digests { ours.clone() } else { Arc::new(*digests) };
         self.digests = Some(shared);
     }
 
     /// Returns whether a comparison with the peer has completed, or found no difference, since this process started.
-    pub fn was_compared(&self) -> bool {
+    pub(crate) fn was_compared(&self) -> bool {
         self.was_compared
     }
 
-    pub fn set_compared(&mut self) {
+    pub(crate) fn set_compared(&mut self) {
         self.was_compared = true;
     }
 
-    pub fn hear(&mut self, heartbeat: &Heartbeat, ours: &Arc<Digests>, now: Mono) {
+    pub(crate) fn hear(&mut self, heartbeat: &Heartbeat, ours: &Arc<Digests>, now: Mono) {
         self.heard = Some(Heard { facts: heartbeat.facts.clone(), facts_at: now, at: now });
         self.set_digests(&heartbeat.digests, ours);
     }
 
-    pub fn work(&self) -> Option<&Work> {
+    pub(crate) fn work(&self) -> Option<&Work> {
         self.work.as_deref()
     }
 
-    pub fn work_mut(&mut self) -> &mut Work {
+    pub(crate) fn work_mut(&mut self) -> &mut Work {
         self.work.get_or_insert_default()
     }
 
     /// Returns the peer's pending gossip requests and timers, or `None` if that state has not been allocated.
-    pub fn busy_mut(&mut self) -> Option<&mut Work> {
+    pub(crate) fn busy_mut(&mut self) -> Option<&mut Work> {
         self.work.as_deref_mut()
     }
 
-    pub fn drop_work(&mut self) {
+    pub(crate) fn drop_work(&mut self) {
         self.work = None;
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.work().is_none_or(Work::is_idle)
     }
 }
 
 impl Work {
     /// Queues a record for gossip to push to this peer, and sets the time of the next push to `at`.
-    pub fn enqueue(&mut self, key: RecordKey, hops: u8, at: Mono, now: Mono) {
+    pub(crate) fn enqueue(&mut self, key: RecordKey, hops: u8, at: Mono, now: Mono) {
         if self.pending.is_empty() {
             self.pending_since = now;
         }
@@ -198,7 +198,7 @@ impl Work {
 
     /// Queues the records of a failed gossip push to this peer for one retry after a delay. If the retry also fails,
     /// the records are left to the next gossip comparison.
-    pub fn push_failed(&mut self, unsent: Vec<(RecordKey, u8)>, now: Mono) {
+    pub(crate) fn push_failed(&mut self, unsent: Vec<(RecordKey, u8)>, now: Mono) {
         self.push_failures = self.push_failures.saturating_add(1);
         if self.push_failures >= PUSH_FAILURES_MAX {
             self.pending.clear();
@@ -210,7 +210,7 @@ impl Work {
     }
 
     /// Returns when the pending gossip request of this kind was sent to the peer, if there is one.
-    pub fn sent_at(&self, op: Op) -> Option<Mono> {
+    pub(crate) fn sent_at(&self, op: Op) -> Option<Mono> {
         match op {
             Op::Heartbeat => self.heartbeat.as_ref().map(|request| request.sent_at),
             Op::Reconcile => self.step.as_ref().map(|request| request.sent_at),
@@ -218,17 +218,17 @@ impl Work {
         }
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.comparison.is_none() && self.pending.is_empty() && Op::ALL.into_iter().all(|op| self.sent_at(op).is_none())
     }
 
     /// Returns the kind of a pending gossip request to this peer that has timed out at `now`, if there is one.
-    pub fn lost_request(&self, now: Mono) -> Option<Op> {
+    pub(crate) fn lost_request(&self, now: Mono) -> Option<Op> {
         Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + REQUEST_LOST_AFTER))
     }
 
     /// Returns the next time at which a gossip request to this peer is due or a pending request times out.
-    pub fn deadline(&self) -> Option<Mono> {
+    pub(crate) fn deadline(&self) -> Option<Mono> {
         let due = |op| match (op, self.sent_at(op)) {
             (_, Some(sent_at)) => Some(sent_at + REQUEST_LOST_AFTER),
             (Op::Heartbeat, None) => self.heartbeat_at,

@@ -35,9 +35,10 @@ mod timers;
 mod tombstones;
 mod trie;
 
-pub use admit::{Drops, Refusal};
+pub(crate) use admit::Drops;
+pub use admit::Refusal;
 pub use contacts::Contact;
-pub use index::RegistryState;
+pub(crate) use index::RegistryState;
 pub use revocation::{RevocationStatus, Revocations};
 pub use roster::{Roster, RosterNote};
 
@@ -68,7 +69,7 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 /// The debounce time for changes to this peer's records: gossip pushes them to other peers once no further change has
 /// been made for this long.
-pub const PUSH_QUIET: Duration = Duration::from_millis(100);
+pub(crate) const PUSH_QUIET: Duration = Duration::from_millis(100);
 /// The longest time for which further changes can delay the gossip push of a locally changed record.
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long gossip waits for a readmission record after it was told to trust a revoked peer. The record is committed
@@ -81,7 +82,7 @@ const REJOIN_GRACE: Duration = Duration::from_secs(30);
 /// they are not all sent at once.
 const START_SPREAD_MS: u64 = 1000;
 /// The limit on gossip events that wait to be committed to the store. While it is reached, requests from peers are rejected.
-pub const EVENTS_MAX: usize = 4096;
+pub(crate) const EVENTS_MAX: usize = 4096;
 /// The limit on queued messages that notify removed peers of their revocation.
 const REMOVAL_NOTICES_MAX: usize = 64;
 
@@ -407,7 +408,7 @@ impl Gossip {
 
     /// Replaces the set of peers that gossip trusts, after a handshake or a removal. A listed peer that is revoked is
     /// left out until the record that cancels its revocation arrives.
-    pub fn handle_trust(&mut self, trusted: &BTreeMap<PeerId, PublicKey>, now: Mono) {
+    pub(crate) fn handle_trust(&mut self, trusted: &BTreeMap<PeerId, PublicKey>, now: Mono) {
         self.now = now;
         let gone: Vec<_> = self.links.keys().copied().filter(|peer| !trusted.contains_key(peer)).collect();
         gone.into_iter().for_each(|peer| {
@@ -536,7 +537,7 @@ impl Gossip {
     }
 
     /// Returns the current wall-clock time of each healthy peer, extrapolated from its last heartbeat.
-    pub fn peer_times(&self, now: Mono) -> impl Iterator<Item = UnixTime> {
+    pub(crate) fn peer_times(&self, now: Mono) -> impl Iterator<Item = UnixTime> {
         let healthy = self.links.values().filter(|link| link.is_healthy() && self.hearsay(link.peer()).is_none());
         healthy.filter_map(Link::heard).map(move |heard| heard.facts.time.plus(now - heard.facts_at))
     }
@@ -568,7 +569,7 @@ impl Gossip {
 
     /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find
     /// the newer records in the store that gossip still needs.
-    pub fn told_version(&self) -> u64 {
+    pub(crate) fn told_version(&self) -> u64 {
         self.own.told_version
     }
 

@@ -15,12 +15,12 @@ pub(super) struct OwnRecords {
 }
 
 impl OwnRecords {
-    pub fn on_stored(&mut self, version: u64) {
+    pub(crate) fn on_stored(&mut self, version: u64) {
         self.version = self.version.max(version);
         self.told_version = self.told_version.max(version);
     }
 
-    pub fn on_written(&mut self, key: RecordKey) {
+    pub(crate) fn on_written(&mut self, key: RecordKey) {
         self.written.entry(key).or_default();
     }
 
@@ -30,7 +30,7 @@ impl OwnRecords {
     ///
     /// The result is true only once per record, because two agents with one identity would otherwise overwrite each
     /// other forever.
-    pub fn should_rewrite(&mut self, back: &Record, held: Option<&Record>) -> bool {
+    pub(crate) fn should_rewrite(&mut self, back: &Record, held: Option<&Record>) -> bool {
         // A rewrite must not replace a returned policy or fail-closed setting, because this process wrote `held` without knowing
         // of it.
         let has_guard = |held: &Record| match back.key.kind.as_str() {

@@ -73,25 +73,25 @@ impl Quotas {
     }
 
     /// Returns whether the rate limits allow processing one more record of `owner` from `sender`.
-    pub fn has_capacity(&self, sender: PeerId, owner: PeerId, bytes: usize, now: Mono) -> bool {
+    pub(crate) fn has_capacity(&self, sender: PeerId, owner: PeerId, bytes: usize, now: Mono) -> bool {
         self.allows(sender, 1, FORGERIES, now)
             && self.allows(owner, 1, OWNER_RECORDS, now)
             && self.allows(owner, bytes as u64, OWNER_BYTES, now)
     }
 
     /// Counts an accepted record of `bytes` bytes against the rate limit of its owner.
-    pub fn charge(&mut self, owner: PeerId, bytes: usize, now: Mono) {
+    pub(crate) fn charge(&mut self, owner: PeerId, bytes: usize, now: Mono) {
         self.use_up(owner, 1, OWNER_RECORDS, now);
         self.use_up(owner, bytes as u64, OWNER_BYTES, now);
     }
 
-    pub fn charge_forgery(&mut self, sender: PeerId, now: Mono) {
+    pub(crate) fn charge_forgery(&mut self, sender: PeerId, now: Mono) {
         self.use_up(sender, 1, FORGERIES, now);
     }
 
     /// Counts one record with an untrusted owner against the rate limit of `sender`. Anybody can invent such owners,
     /// so a limit per owner would be useless.
-    pub fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> Result<(), Refusal> {
+    pub(crate) fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> Result<(), Refusal> {
         if self.take(sender, 1, UNTRUSTED_RECORDS, now) { Ok(()) } else { Err(Refusal::OverQuota) }
     }
 }

@@ -193,7 +193,7 @@ impl Revocations {
 
     /// Returns the public keys that revocations list for peer `id`. The remaining records of a revoked owner are
     /// verified with these keys.
-    pub fn keys_of(&self, id: PeerId) -> impl Iterator<Item = &PublicKey> {
+    pub(crate) fn keys_of(&self, id: PeerId) -> impl Iterator<Item = &PublicKey> {
         self.about_id(id).map(|r| &r.key)
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    pub fn next(&self) -> Option<(Mono, &'static str)> {
+    pub(crate) fn next(&self) -> Option<(Mono, &'static str)> {
         self.queue.first().map(|(at, _)| (*at, "link"))
     }
 }

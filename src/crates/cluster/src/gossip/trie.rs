@@ -64,7 +64,7 @@ impl Default for Node {
 }
 
 impl Trie {
-    pub fn get(&self, key: &RecordKey) -> Option<&Entry> {
+    pub(crate) fn get(&self, key: &RecordKey) -> Option<&Entry> {
         let path = TriePath::of(key);
         let mut node = &self.root;
         for depth in 0.. {
@@ -78,36 +78,36 @@ impl Trie {
 
     /// Inserts the record `entry` into the Merkle trie, and returns the entry with the same key that it replaced, if
     /// any.
-    pub fn insert(&mut self, entry: Entry) -> Option<Entry> {
+    pub(crate) fn insert(&mut self, entry: Entry) -> Option<Entry> {
         self.root.insert(entry, 0)
     }
 
-    pub fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
+    pub(crate) fn remove(&mut self, key: &RecordKey) -> Option<Entry> {
         self.root.remove(&TriePath::of(key), key, 0)
     }
 
     /// Recomputes and caches the digests in the Merkle trie that changed records have invalidated, and returns the root
     /// digest.
-    pub fn settle(&mut self) -> Digest {
+    pub(crate) fn settle(&mut self) -> Digest {
         self.root.settle()
     }
 
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         self.root.digest()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Entry> {
         Iter { stack: vec![&self.root], rest: [].iter() }
     }
 
     /// Returns all records under `prefix` in the Merkle trie, ordered by their trie path.
-    pub fn under(&self, prefix: &Prefix) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn under(&self, prefix: &Prefix) -> impl Iterator<Item = &Entry> {
         let node = self.node(prefix);
         let prefix = *prefix;
         Iter { stack: vec![node], rest: [].iter() }.filter(move |entry| prefix.holds(&entry.path))
     }
 
-    pub fn view(&self, prefix: &Prefix) -> View<'_> {
+    pub(crate) fn view(&self, prefix: &Prefix) -> View<'_> {
         match self.node(prefix) {
             Node::Inner(inner) => View::Branch(Box::new(std::array::from_fn(|i| inner.children[i].digest()))),
             Node::Leaf(leaf) => {
@@ -119,7 +119,7 @@ impl Trie {
     }
 
     /// Returns the prefix that identifies the leaf of the Merkle trie in which a record at position `path` belongs.
-    pub fn leaf_prefix(&self, path: &TriePath) -> Prefix {
+    pub(crate) fn leaf_prefix(&self, path: &TriePath) -> Prefix {
         let (mut node, mut prefix) = (&self.root, Prefix::ROOT);
         while let Node::Inner(inner) = node {
             let digit = path.digit(prefix.digits());

@@ -125,7 +125,7 @@ impl KnownPeers {
 
     /// Records that a trusted peer vouches for `peer`. A handshake with `peer` then skips the license's node limit,
     /// which was checked when the trusted peer admitted it.
-    pub fn count_in(&mut self, peer: PeerId) {
+    pub(crate) fn count_in(&mut self, peer: PeerId) {
         self.vouched.insert(peer);
     }
 
@@ -138,7 +138,7 @@ impl KnownPeers {
     }
 
     /// Records that the admission mode is `approval`, so that a license alone does not let a host join.
-    pub fn require_approval(&mut self) {
+    pub(crate) fn require_approval(&mut self) {
         self.requires_approval = true;
     }
 
@@ -218,7 +218,7 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
 /// Returns whether a host that started a handshake and proved its key and license may join (cluster.md §13). In
 /// `approval` mode, the host must be trusted, invited, approved or vouched for, unless this agent was itself removed
 /// from the cluster or is a restricted member that knows nobody.
-pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
+pub(crate) fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     let Here { local, held, .. } = here;
     // A removed agent admits any licensed host, because it has forgotten the members, and any of them may want to readmit it.
     let is_removed = held.is_revoked(&local.peer_id, &local.key.public());
@@ -269,7 +269,7 @@ fn node_limit(
 
 /// Repeats the identity and node limit checks when a verified peer is stored. A revocation, a license change or another
 /// handshake may have happened in the meantime.
-pub fn judge_again(here: Here<'_>, accepted: &Accepted) -> Result<(), Reason> {
+pub(crate) fn judge_again(here: Here<'_>, accepted: &Accepted) -> Result<(), Reason> {
     let prior = identity(here, &accepted.peer_id, &accepted.public_key, accepted.readmitted)?;
     node_limit(here, accepted.peer_id, prior, &accepted.members, accepted.max_nodes)
 }
@@ -285,7 +285,7 @@ pub(super) struct Claim {
 
 impl Claim {
     /// Extracts the claimed peer id and key from an agent's identity response. Returns `None` if that agent is not bootstrapped.
-    pub fn of(identity: &Identity) -> Option<Self> {
+    pub(crate) fn of(identity: &Identity) -> Option<Self> {
         Some(Self {
             peer_id: identity.peer_id?,
             public_key: identity.public_key?,
@@ -349,12 +349,12 @@ pub(super) fn license(
 }
 
 impl Licensed {
-    pub fn node_limit(&self, here: Here<'_>, prior: PriorTrust) -> Result<(), Reason> {
+    pub(crate) fn node_limit(&self, here: Here<'_>, prior: PriorTrust) -> Result<(), Reason> {
         node_limit(here, self.claim.peer_id, prior, &self.part.members, self.max_nodes)
     }
 
     /// Verifies and returns the peer's `peer` record, which must be signed with the key used in this handshake.
-    pub fn record(&self) -> Result<PeerBody, Refusal> {
+    pub(crate) fn record(&self) -> Result<PeerBody, Refusal> {
         let (record, claim) = (&self.part.record, self.claim);
         let malformed = |cause: &str| Refusal::because(Reason::InvalidSignature, cause);
         let key = &record.key;
@@ -374,7 +374,7 @@ impl Licensed {
     }
 
     /// Builds the data to store about a peer that has passed all checks.
-    pub fn accepted(
+    pub(crate) fn accepted(
         self,
         here: Here<'_>,
         endpoints: Vec<Endpoint>,

@@ -14,7 +14,7 @@ use arctic_core::wire::handshake::{
 use std::{collections::BTreeSet, time::Duration};
 
 /// The start time of each handshake attempt, relative to the first. An attempt that is still running delays the next.
-pub const ATTEMPT_OFFSETS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
+pub(crate) const ATTEMPT_OFFSETS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 /// The time allowed for establishing the connection of each handshake request.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

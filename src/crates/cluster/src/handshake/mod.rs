@@ -19,25 +19,26 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-pub use admission::{Ground, KnownPeers, LicenseCheck, Local, PeerLicense, is_let_in, judge_again};
-pub use failure::{Direction, Failure, Reason, Refusal, Tried};
+pub use admission::{Ground, KnownPeers, LicenseCheck, Local, PeerLicense};
+pub(crate) use admission::{is_let_in, judge_again};
+pub use failure::{Direction, Failure, Reason, Refusal};
 pub use initiator::{
-    ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeRequest, Initiator, Purpose, Reply, Request,
-    Target,
+    ANSWER_TIMEOUT, CONNECT_TIMEOUT, Event, HandshakeRequest, Initiator, Purpose, Reply, Request, Target,
 };
 #[cfg(feature = "fuzzing")]
 pub use invitations::fuzzing;
 pub use invitations::{
-    Asking, INVITATION_LIFETIME, INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, INVITATIONS_MAX, InvitationBook,
-    InvitationTerms, Inviter, IssuedInvitation,
+    Asking, INVITATION_LIFETIME, INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, InvitationBook, InvitationTerms,
+    Inviter, IssuedInvitation,
 };
 pub use responder::{PendingReverse, REVERSE_BUDGET, ReverseAnswer};
-pub use sessions::{
-    RESERVED_SESSIONS, Responder, SESSION_LIFETIME, SESSIONS_MAX, SESSIONS_PER_SOURCE_MAX, SPENT_CHALLENGES_MAX,
-    SourcePrefix,
-};
-pub use voucher::{VOUCHER_LIFETIME, accept_voucher, issue as issue_voucher};
-pub use waiting::{WaitingHost, WaitingHosts};
+#[cfg(test)]
+pub(crate) use sessions::RESERVED_SESSIONS;
+pub use sessions::{Responder, SESSION_LIFETIME, SESSIONS_MAX, SESSIONS_PER_SOURCE_MAX, SourcePrefix};
+pub(crate) use voucher::issue as issue_voucher;
+pub use voucher::{VOUCHER_LIFETIME, accept_voucher};
+pub use waiting::WaitingHost;
+pub(crate) use waiting::WaitingHosts;
 
 use arctic_core::model::{ClusterId, Endpoint, LicenseId, PeerId, PublicKey};
 use arctic_core::wire::record::{Record, Voucher};

@@ -28,26 +28,26 @@ pub(super) fn derive_key<const N: usize>(salt: Option<&[u8]>, secret: &[u8], inf
 pub(super) struct Ephemeral(StaticSecret);
 
 impl Ephemeral {
-    pub fn mint(rng: &mut Rng) -> Self {
+    pub(crate) fn mint(rng: &mut Rng) -> Self {
         let mut bytes = rng.bytes();
         let secret = StaticSecret::from(bytes);
         bytes.zeroize();
         Self(secret)
     }
 
-    pub fn public(&self) -> X25519Public {
+    pub(crate) fn public(&self) -> X25519Public {
         X25519Public(PublicKey::from(&self.0).to_bytes())
     }
 
     /// Returns the Diffie-Hellman shared secret, or `None` if the other key has small order and the secret would be all
     /// zeros.
-    pub fn shared(self, other: &X25519Public) -> Option<SharedSecret> {
+    pub(crate) fn shared(self, other: &X25519Public) -> Option<SharedSecret> {
         Some(self.0.diffie_hellman(&PublicKey::from(other.0))).filter(SharedSecret::was_contributory)
     }
 
     /// Derives the encryption keys of a handshake session. Returns `None` if the other side's X25519 public key has
     /// small order.
-    pub fn agree(self, other: &X25519Public, init: &Init, response: &InitResponse) -> Option<SessionKeys> {
+    pub(crate) fn agree(self, other: &X25519Public, init: &Init, response: &InitResponse) -> Option<SessionKeys> {
         let shared = self.shared(other)?;
         let okm = derive_key::<64>(None, shared.as_bytes(), &[&exchange_digest(init, response)]);
         let half = |at: usize| {
@@ -70,12 +70,17 @@ pub(super) struct DirectionKey(Zeroizing<[u8; 32]>);
 
 impl DirectionKey {
     /// Derives a key that requires both an invitation's secret and the shared secret of an ephemeral key exchange.
-    pub fn of_secret(secret: &[u8], shared: &SharedSecret) -> Self {
+    pub(crate) fn of_secret(secret: &[u8], shared: &SharedSecret) -> Self {
         Self(derive_key(Some(secret), shared.as_bytes(), &[b"arctic/invitation/seal/v1"]))
     }
 
     /// Encrypts `part` of a handshake message, with `bound` as authenticated associated data.
-    pub fn seal(&self, part: &(impl Message + Serialize), bound: &[u8], rng: &mut Rng) -> Result<Sealed, Reason> {
+    pub(crate) fn seal(
+        &self,
+        part: &(impl Message + Serialize),
+        bound: &[u8],
+        rng: &mut Rng,
+    ) -> Result<Sealed, Reason> {
         part.check().map_err(|_| Reason::TooLarge)?;
         let plain = Zeroizing::new(serde_json::to_vec(part).map_err(|_| Reason::TooLarge)?);
         if plain.len() + NONCE_BYTES + TAG_BYTES > SEALED_MAX_BYTES {
@@ -91,7 +96,7 @@ impl DirectionKey {
 
     /// Decrypts the encrypted part `sealed` of a handshake message without parsing it. Returns `None` unless it was
     /// encrypted with this key and the associated data `bound`.
-    pub fn open(&self, sealed: &Sealed, bound: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    pub(crate) fn open(&self, sealed: &Sealed, bound: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, text) = sealed.0.split_first_chunk::<NONCE_BYTES>()?;
         let plain = self.cipher().decrypt(&XNonce::from(*nonce), Payload { msg: text, aad: bound }).ok()?;
         Some(Zeroizing::new(plain))

@@ -12,10 +12,10 @@ pub const SESSIONS_MAX: usize = 64;
 pub const SESSIONS_PER_SOURCE_MAX: usize = 4;
 /// The number of handshake sessions that are reserved for initiators that claim the id of a trusted peer, so that a
 /// flood from unknown hosts cannot lock trusted peers out.
-pub const RESERVED_SESSIONS: usize = 16;
+pub(crate) const RESERVED_SESSIONS: usize = 16;
 /// The limit on the challenges of finished handshakes that are remembered to detect replays. Each is kept for one
 /// session lifetime, and the oldest is dropped first.
-pub const SPENT_CHALLENGES_MAX: usize = 1024;
+pub(crate) const SPENT_CHALLENGES_MAX: usize = 1024;
 
 /// The source by which handshake sessions are counted for their per-source limit: an IPv4 address or an IPv6 /64.
 /// IPv4-mapped IPv6 addresses count as IPv4.
@@ -44,7 +44,7 @@ pub(super) struct OpenHandshake {
 impl OpenHandshake {
     /// Returns whether the initiator of this handshake session has proved its key and license. Such a session is never
     /// evicted.
-    pub fn is_proven(&self) -> bool {
+    pub(crate) fn is_proven(&self) -> bool {
         matches!(self.phase, Phase::Reversing { .. })
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub const VOUCHER_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Signs a voucher for a peer with which `local` has itself completed a handshake.
-pub fn issue(local: &Local, peer: PeerId, key: PublicKey, endpoints: Vec<Endpoint>, now: UnixTime) -> Voucher {
+pub(crate) fn issue(local: &Local, peer: PeerId, key: PublicKey, endpoints: Vec<Endpoint>, now: UnixTime) -> Voucher {
     let mut voucher = Voucher {
         subject_peer_id: peer,
         subject_public_key: key,

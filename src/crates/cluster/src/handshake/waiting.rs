@@ -5,11 +5,11 @@ use arctic_core::model::{Endpoint, Mono, PeerId, PublicKey};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 /// How long a host stays on the list of hosts waiting for approval after its last attempt to join.
-pub const WAITING_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
-pub const WAITING_MAX: usize = 64;
+pub(crate) const WAITING_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const WAITING_MAX: usize = 64;
 /// The limit on hosts from one source address on the list of hosts that wait for approval to join. Without it, one
 /// machine could invent enough identities to push all other hosts off the list.
-pub const WAITING_PER_SOURCE_MAX: usize = 8;
+pub(crate) const WAITING_PER_SOURCE_MAX: usize = 8;
 
 /// A host that has proved its key and its license, and is waiting for an operator's approval.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -108,7 +108,7 @@ impl EffectiveClock {
     /// Returns the time against which a renewed license is checked. Normally this is the time that all license checks
     /// use. After a suspect forward jump of the wall clock it is the latest confirmed time, so that a wrong clock
     /// cannot make every license look expired.
-    pub fn trusted_time(&self) -> UnixTime {
+    pub(crate) fn trusted_time(&self) -> UnixTime {
         if self.is_suspect() { self.mark } else { self.effective_time() }
     }
 
@@ -141,7 +141,7 @@ impl EffectiveClock {
 
 /// Returns the median of the times that the healthy peers report. With an even count it returns the earlier middle
 /// value, so that one of two peers cannot confirm a forward jump.
-pub fn median_time(mut times: Vec<UnixTime>) -> Option<UnixTime> {
+pub(crate) fn median_time(mut times: Vec<UnixTime>) -> Option<UnixTime> {
     times.sort_unstable();
     times.get(times.len().saturating_sub(1) / 2).copied()
 }

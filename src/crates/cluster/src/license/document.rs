@@ -152,7 +152,7 @@ impl LicenseDocument {
 
     /// Signs a license like `issue`, with extra fields that this version does not know. They must not repeat known
     /// fields.
-    pub fn issue_with_extra_fields(
+    pub(crate) fn issue_with_extra_fields(
         key: &SigningKey,
         terms: Terms,
         extra: Map<String, Value>,
@@ -197,7 +197,7 @@ impl LicenseDocument {
     }
 
     /// Returns the message that the license's signature covers.
-    pub fn signed_message(&self) -> Result<Transcript, LicenseError> {
+    pub(crate) fn signed_message(&self) -> Result<Transcript, LicenseError> {
         transcript(self.value.as_object().ok_or(LicenseError::NotAnObject)?)
     }
 
@@ -227,7 +227,7 @@ impl LicenseDocument {
 
     /// Returns the final state of the license if it is never renewed. The grace period of a self-signed license never
     /// ends, so that losing its key cannot stop a cluster (licensing.md §3).
-    pub fn last_state(&self) -> State {
+    pub(crate) fn last_state(&self) -> State {
         if self.is_self_made() { State::GracePeriod } else { State::Suspended }
     }
 

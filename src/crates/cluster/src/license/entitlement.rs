@@ -87,7 +87,7 @@ impl Entitlement {
         if self.document.is_self_made() { UnixTime::MAX } else { self.document.expires_at() }
     }
     /// Returns the command that renews this kind of license on every peer.
-    pub fn renewal_command(&self) -> &'static str {
+    pub(crate) fn renewal_command(&self) -> &'static str {
         if self.document.is_self_made() { OWN_RENEWAL_COMMAND } else { RENEWAL_COMMAND }
     }
     /// Returns the command that raises a license limit. `flag` is the option of `arctic license create` that sets the

@@ -17,18 +17,18 @@ pub(super) struct Health {
 }
 
 impl Health {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { state: PathState::Up, silent_since: None, troubled_at: now }
     }
 
-    pub fn handle_heard(&mut self, now: Mono) {
+    pub(crate) fn handle_heard(&mut self, now: Mono) {
         self.silent_since = None;
         if self.state == PathState::Down {
             (self.state, self.troubled_at) = (PathState::Recovering, now);
         }
     }
 
-    pub fn handle_undelivered(&mut self, now: Mono) {
+    pub(crate) fn handle_undelivered(&mut self, now: Mono) {
         if self.state != PathState::Down {
             (self.state, self.troubled_at) = (PathState::Recovering, now);
         }
@@ -36,7 +36,7 @@ impl Health {
 
     /// Marks the peer as down if it has been silent for too long, or as up once it has worked for `RECOVERY`. `is_waiting` says
     /// whether the link has no working path, or waits for a response.
-    pub fn advance(&mut self, is_waiting: bool, round_trips: &RoundTrips, deadline: &mut Deadline) {
+    pub(crate) fn advance(&mut self, is_waiting: bool, round_trips: &RoundTrips, deadline: &mut Deadline) {
         if is_waiting && deadline.has_passed(*self.silent_since.get_or_insert(deadline.now) + round_trips.patience()) {
             self.state = PathState::Down;
         }

@@ -453,7 +453,7 @@ impl Link {
     }
 
     /// Returns whether the peer cannot connect to this host, so that this host must open every connection and session.
-    pub fn is_closed_to_peer(&self) -> bool {
+    pub(crate) fn is_closed_to_peer(&self) -> bool {
         self.peer_can_dial == Some(false)
     }
 

@@ -18,35 +18,35 @@ pub(super) struct RoundTrips {
 }
 
 impl RoundTrips {
-    pub fn add(&mut self, sample: Duration) {
+    pub(crate) fn add(&mut self, sample: Duration) {
         self.allow_for(sample);
         self.latest = Some(sample);
         self.recent.rotate_right(1);
         self.recent[0] = Some(sample);
     }
 
-    pub fn shortest(&self) -> Option<Duration> {
+    pub(crate) fn shortest(&self) -> Option<Duration> {
         self.recent.iter().flatten().min().copied()
     }
 
     /// Raises the timeouts to cover an RTT sample without making it the latest RTT, as it may come from a channel that is not in
     /// use.
-    pub fn allow_for(&mut self, sample: Duration) {
+    pub(crate) fn allow_for(&mut self, sample: Duration) {
         // Cap the sample, because a response that was delayed by an outage says nothing about the path's RTT.
         self.slowest = sample.min(PATIENCE_MAX).max(self.slowest - self.slowest / FORGETTING);
     }
 
-    pub fn slowest(&self) -> Duration {
+    pub(crate) fn slowest(&self) -> Duration {
         self.slowest
     }
 
     /// Returns the time without a response after which a path is suspect, and the link looks for another.
-    pub fn probe_timeout(&self) -> Duration {
+    pub(crate) fn probe_timeout(&self) -> Duration {
         self.patience() / 2
     }
 
     /// Returns the time without a response on any path after which the peer is down.
-    pub fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         match self.latest {
             Some(_) => (Duration::from_secs(1) + 3 * self.slowest).clamp(PATIENCE_MIN, PATIENCE_MAX),
             None => PATIENCE_MAX,

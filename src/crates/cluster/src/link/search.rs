@@ -33,7 +33,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    pub fn new(path: ChannelPath) -> Self {
+    pub(crate) fn new(path: ChannelPath) -> Self {
         Self { path, dialled_at: None, failed_from: None, failures: 0 }
     }
 
@@ -42,7 +42,7 @@ impl Candidate {
     }
 
     /// Returns when the path may be dialled again, which depends on whether another one works.
-    pub fn end_of_pause(&self, has_path: bool) -> Option<Mono> {
+    pub(crate) fn end_of_pause(&self, has_path: bool) -> Option<Mono> {
         self.after_pause(if has_path { PAUSE_TO_IMPROVE } else { PAUSE_IN_OUTAGE })
     }
 }

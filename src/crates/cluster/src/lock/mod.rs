@@ -22,10 +22,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How long a peer honours a claim to the cluster lock that it has granted, while it waits for the claimant's lease
 /// record. This leaves time for gossip to fetch a lost record at the next heartbeat, which takes at most 12 s.
-pub const ASKED_LIFETIME: Duration = Duration::from_secs(20);
+pub(crate) const ASKED_LIFETIME: Duration = Duration::from_secs(20);
 /// The minimum time to keep the record that says that an operator forcibly released a lease on the cluster lock. It is
 /// also kept for as long as that lease's own record exists.
-pub const CLEARING_MEMORY: Duration = Duration::from_secs(60);
+pub(crate) const CLEARING_MEMORY: Duration = Duration::from_secs(60);
 
 /// A lease on the cluster lock that is currently held, or that a peer is trying to acquire.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -227,7 +227,7 @@ pub fn discovered<L: Ledger>(
 /// Forgets each peer that is known only from vouchers, once no unexpired voucher from a trusted peer names its stored
 /// key. If a valid voucher names the same peer id with a different key, the peer is stored again with that key. Returns
 /// the peers that were stored again, with the endpoints at which to try a handshake.
-pub fn forget_unvouched<L: Ledger>(
+pub(crate) fn forget_unvouched<L: Ledger>(
     ledger: &L,
     own: Own<'_>,
     now: UnixTime,

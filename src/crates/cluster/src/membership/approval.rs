@@ -13,7 +13,7 @@ use arctic_core::{
 use std::time::Duration;
 
 /// How long an invited or approved host has to join the cluster.
-pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const APPROVAL_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The record id that all `admission` records share. They differ only by their owner.
 const MODE_ID: &str = "mode";
 

@@ -15,7 +15,7 @@ pub const JOINS_AT_ONCE_MAX: usize = 16;
 /// The backoff applies to retries after a failure, and also to handshakes that the peer triggers, for example by
 /// responding with HTTP 401 because it has lost its database. A 401 can have other causes, and two agents that reject
 /// each other must not repeat handshakes in a tight loop.
-pub const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
+pub(crate) const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 pub const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Attempts {
     }
 
     /// Schedules a handshake with an untrusted peer that a trusted peer vouches for.
-    pub fn handle_voucher(&mut self, peer: PeerId, endpoints: Vec<Endpoint>) {
+    pub(crate) fn handle_voucher(&mut self, peer: PeerId, endpoints: Vec<Endpoint>) {
         match self.by_peer.get_mut(&peer).map(|schedule| &mut schedule.attempt) {
             Some(Attempt::Running { called, then }) => {
                 let more = endpoints.iter().any(|e| !called.contains(e));
@@ -104,7 +104,7 @@ impl Attempts {
 
     /// Adds the endpoints that a known but untrusted peer announced through gossip. They are unverified, so they are
     /// tried first but replace no known endpoint. Returns whether a handshake should now be started.
-    pub fn handle_endpoints(&mut self, row: &PeerRow, told: &[Endpoint]) -> bool {
+    pub(crate) fn handle_endpoints(&mut self, row: &PeerRow, told: &[Endpoint]) -> bool {
         let Some(schedule) = self.by_peer.get_mut(&row.peer_id).filter(|_| !row.trusted) else { return false };
         let (Attempt::Due(called) | Attempt::Running { called, .. } | Attempt::Ended { called, .. }) =
             &schedule.attempt;
@@ -129,13 +129,13 @@ impl Attempts {
 
     /// Handles a trusted peer's response that it does not know this agent, which means that it has lost its database.
     /// Returns whether a handshake is now due.
-    pub fn handle_unknown_there(&mut self, row: &PeerRow, now: Mono) -> bool {
+    pub(crate) fn handle_unknown_there(&mut self, row: &PeerRow, now: Mono) -> bool {
         row.trusted && self.renew(row, now)
     }
 
     /// Handles an incoming request from a peer with which the last handshake failed. Returns whether another handshake
     /// should now be started.
-    pub fn handle_contact(&mut self, row: &PeerRow, now: Mono) -> bool {
+    pub(crate) fn handle_contact(&mut self, row: &PeerRow, now: Mono) -> bool {
         let attempt = self.by_peer.get(&row.peer_id).map(|schedule| &schedule.attempt);
         let has_failed = matches!(attempt, Some(Attempt::Ended { failed: true, .. }));
         !row.trusted && has_failed && self.renew(row, now)
@@ -152,7 +152,7 @@ impl Attempts {
     /// Cancels any scheduled handshake with `peer` after one has succeeded, whichever side initiated it. The next
     /// handshake must wait for the backoff, because the peer may briefly reject this agent's requests until it has
     /// stored the new trust.
-    pub fn handle_trusted(&mut self, peer: PeerId, now: Mono) {
+    pub(crate) fn handle_trusted(&mut self, peer: PeerId, now: Mono) {
         let ended = Attempt::Ended { called: Vec::new(), failed: false, at: now };
         let schedule = self.by_peer.entry(peer).or_insert_with(|| PeerSchedule::new(ended.clone()));
         if !matches!(schedule.attempt, Attempt::Running { .. }) {

@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 
 /// The limit on stored aliases, which are the ids of clusters that were merged into this one. Further aliases are
 /// ignored.
-pub const ALIASES_MAX: usize = 16_384;
+pub(crate) const ALIASES_MAX: usize = 16_384;
 /// The limit on the cluster ids, adopted through merges, that a peer lists in its own `cluster` record. The newest are
 /// kept, because tokens issued under earlier ids have long expired.
-pub const LATER_IDS_MAX: usize = 64;
+pub(crate) const LATER_IDS_MAX: usize = 64;
 
 /// The cluster that this peer belongs to. It exists if and only if the peer is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

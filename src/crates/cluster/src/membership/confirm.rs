@@ -3,9 +3,8 @@
 
 use super::{Author, Ledger, LedgerView, stored_options, write_service};
 use crate::gossip::RevocationStatus;
-use arctic_core::{
-    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord, UnixTime},
-    wire::record::kind,
+use arctic_core::model::{
+    ClientId, Code, Refused, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord, UnixTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,13 +39,6 @@ pub struct Kept {
 pub struct KeptService {
     pub id: ServiceId,
     pub body: ServiceBody,
-}
-
-/// How many services were restored and how many were deleted when an unconfirmed change was reverted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Restored {
-    pub put_back: usize,
-    pub deleted: usize,
 }
 
 impl PendingConfirm {
@@ -95,30 +87,11 @@ fn keep(services: &[Service], author: &Author, named: &str) -> Result<Kept, Refu
     Ok(Kept { named: named.to_owned(), was })
 }
 
-/// Reverts an unconfirmed change. Changed or deleted services return to their saved state. A newly created service is
-/// deleted if the change saved a state for its name, even if that state says that no service had the name.
+/// Returns a service to its saved state, and returns whether anything had to be written. If `options` is `None`, the service
+/// keeps its current options.
 ///
 /// Target peers that were removed from the cluster in the meantime are not restored, nor is a service that has no other
 /// target peer. Route ids are never reused.
-pub fn restore_services<L: Ledger>(
-    ledger: &L,
-    author: &Author,
-    pending: &PendingConfirm,
-    now: UnixTime,
-) -> Result<Restored, L::Error> {
-    let mut restored = Restored::default();
-    for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
-        restored.put_back += usize::from(restore_service(ledger, author, was, None, now)?);
-    }
-    for id in created_services(ledger, author, pending)? {
-        ledger.delete_own(author, kind::SERVICE, &id.to_string())?;
-        restored.deleted += 1;
-    }
-    Ok(restored)
-}
-
-/// Restores one service as [`restore_services`] does, and returns whether anything had to be written. If `options` is `None`, the
-/// service keeps its current options.
 pub fn restore_service<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -167,6 +140,7 @@ mod tests {
     use super::*;
     use crate::membership::{self, PeerRow, tests::memory::MemoryLedger};
     use arctic_core::model::{PeerId, Rng, Route, SigningKey};
+    use arctic_core::wire::record::kind;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -244,13 +218,13 @@ mod tests {
             }
             let used: BTreeMap<_, _> =
                 ledger.services().unwrap().into_iter().map(|s| (s.id, s.body.next_route_id)).collect();
-            restore_services(&ledger, &author, &pending, LATER).unwrap();
+            revert(&ledger, &author, &pending);
             prop_assert_eq!(&state(&ledger), &before);
             for service in ledger.services().unwrap() {
                 let highest = used.get(&service.id).copied().unwrap_or(0);
                 prop_assert!(service.body.next_route_id >= highest, "a route id must not be reused");
             }
-            restore_services(&ledger, &author, &pending, LATER).unwrap();
+            revert(&ledger, &author, &pending);
             prop_assert_eq!(state(&ledger), before);
         }
     }
@@ -268,7 +242,7 @@ mod tests {
         assert_eq!(pending.kept.len(), 3, "only the first state of each service is saved");
         put(&ledger, &author, other, &plain("fresh", BEFORE));
         put(&ledger, &author, ServiceId::mint(NOW, &mut rng), &plain("unnamed", NOW));
-        restore_services(&ledger, &author, &pending, LATER).unwrap();
+        revert(&ledger, &author, &pending);
         let names: Vec<(String, u32)> =
             ledger.services().unwrap().into_iter().map(|s| (s.body.name, s.body.bandwidth_limit_mbps)).collect();
         let mut names = names;
@@ -296,9 +270,19 @@ mod tests {
             put(&ledger, &author, service.id, &body);
         }
         membership::remove_peer(&ledger, &author, removed, NOW).unwrap();
-        let restored = restore_services(&ledger, &author, &pending, LATER).unwrap();
+        let restored = revert(&ledger, &author, &pending);
         let left: Vec<(String, u32)> =
             ledger.services().unwrap().into_iter().map(|s| (s.body.name, s.body.bandwidth_limit_mbps)).collect();
-        assert_eq!((left, restored), (vec![("to-member".into(), 0)], Restored { put_back: 1, deleted: 0 }));
+        assert_eq!((left, restored), (vec![("to-member".into(), 0)], 1));
+    }
+
+    /// Restores the saved services and deletes the new ones. Returns how many were restored.
+    fn revert<L: Ledger<Error: std::fmt::Debug>>(ledger: &L, author: &Author, pending: &PendingConfirm) -> usize {
+        let saved = pending.kept.iter().filter_map(|kept| kept.was.as_ref());
+        let restored = saved.filter(|was| restore_service(ledger, author, was, None, LATER).unwrap()).count();
+        for id in created_services(ledger, author, pending).unwrap() {
+            ledger.delete_own(author, kind::SERVICE, &id.to_string()).unwrap();
+        }
+        restored
     }
 }

@@ -81,7 +81,7 @@ pub fn revoked_clients<L: LedgerView>(ledger: &L) -> Result<BTreeSet<ClientId>, 
 
 /// Writes tombstones for this peer's credentials that other peers have revoked. This is postponed while peers reject
 /// this agent as a duplicate identity; the revocations apply regardless.
-pub fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
+pub(crate) fn retire_revoked_credentials<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());
     }

@@ -35,26 +35,28 @@ mod sites;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use accept::forget_unvouched;
 pub use accept::{
-    Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, describe_self, discovered, forget_unvouched, learn_own_endpoints,
-    renew_vouchers,
+    Acceptance, By, VOUCHER_CHECK_INTERVAL, accept, describe_self, discovered, learn_own_endpoints, renew_vouchers,
 };
 pub use addresses::{AddressHistory, HostAddresses, follow_host};
+#[cfg(test)]
+pub(crate) use approval::APPROVAL_LIFETIME;
 pub use approval::{
-    APPROVAL_LIFETIME, ModeChange, admission_mode, approve_key, approve_restricted_key, end_approval,
-    has_restricted_members, mode_change, set_admission_mode,
+    ModeChange, admission_mode, approve_key, approve_restricted_key, end_approval, has_restricted_members, mode_change,
+    set_admission_mode,
 };
-pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
+pub(crate) use attempts::Attempts;
+pub use attempts::{JOINS_AT_ONCE_MAX, RENEWAL_PAUSE_MAX};
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
 pub use cluster::{ClusterFacts, merge_records};
-pub use confirm::{
-    Kept, KeptService, PendingConfirm, Restored, created_services, keep_services, restore_service, restore_services,
-};
+pub use confirm::{Kept, KeptService, PendingConfirm, created_services, keep_services, restore_service};
 pub use containment::{Barred, HostRouting, barred_offers, offerers, site_map};
 pub use context::{HandshakeContext, Own, handshake_context};
+pub(crate) use credentials::retire_revoked_credentials;
 pub use credentials::{
-    Credential, NewCredential, ROTATION_OVERLAP, issue_credential, retire_revoked_credentials, revoke_credential,
-    revoked_clients, rotate_credential, shared_credential,
+    Credential, NewCredential, ROTATION_OVERLAP, issue_credential, revoke_credential, revoked_clients,
+    rotate_credential, shared_credential,
 };
 pub use grants::{Grants, grants, grants_to_copy, set_grant};
 pub use held::{Verdicts, held_outside, protected_offers};
@@ -64,12 +66,12 @@ pub use ledger::{
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};
 pub use options::{read_options, stored_options, with_options, write_service};
-pub use own_records::{drop_removed_targets, forget, resume_writing, rewrite_record, trim_tombstones};
+pub use own_records::{drop_removed_targets, forget, resume_writing};
+pub(crate) use own_records::{rewrite_record, trim_tombstones};
 pub use reached::{Detour, Reached};
 pub use readmission::{readmit, readmitted_by, removals_in_force};
-pub use removal::{
-    Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
-};
+pub use removal::{Departure, delete_service_of_departed, grounds, leave, remove_peer, withdraw_trust};
+pub(crate) use removal::{peer_was_revoked, take_grounds};
 pub use sites::{
     AutomaticPlan, OfferState, PlanOptions, plan_automatic_services, published_policy, routed_by_administrators,
     site_record, sites, surplus_services,

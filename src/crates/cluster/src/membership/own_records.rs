@@ -30,7 +30,7 @@ pub fn drop_removed_targets<L: Ledger>(ledger: &L, author: &Author) -> Result<()
 }
 
 /// Rewrites one of this peer's records with a new version, to supersede outdated content that peers still have.
-pub fn rewrite_record<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
+pub(crate) fn rewrite_record<L: Ledger>(ledger: &L, author: &Author, key: &RecordKey) -> Result<(), L::Error> {
     match ledger.record(key)?.filter(|held| !held.deleted) {
         Some(held) if !ledger.is_contested()? => ledger.put_own(author, &key.kind, &key.id, &held.body).map(drop),
         _ => Ok(()),
@@ -80,7 +80,7 @@ fn own_floor<L: Ledger>(ledger: &L, author: &Author) -> Result<Option<(FloorBody
 }
 
 /// Garbage-collects this peer's oldest tombstones if it has too many, by raising the version in its `floor` record.
-pub fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
+pub(crate) fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::Error> {
     if ledger.is_contested()? {
         return Ok(());
     }

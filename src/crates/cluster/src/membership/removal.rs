@@ -141,7 +141,7 @@ pub(super) fn withdraw_idle_vouchers<L: Ledger>(ledger: &L, author: &Author) -> 
 ///
 /// The peer is removed from the targets of this agent's services. A service without another target is deleted, or stays
 /// listed if the peer left voluntarily. If `peer` is this agent, it forgets all other peers.
-pub fn peer_was_revoked<L: Ledger>(
+pub(crate) fn peer_was_revoked<L: Ledger>(
     ledger: &L,
     author: &Author,
     peer: PeerId,
@@ -262,7 +262,11 @@ pub fn grounds<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Vec<Record>, L
 
 /// Stores the revocations that a peer sent as evidence that this agent was removed, and returns those that were stored.
 /// A record is ignored unless it is new and correctly signed by another trusted peer.
-pub fn take_grounds<L: Ledger>(ledger: &L, author: &Author, records: &[Record]) -> Result<Vec<Record>, L::Error> {
+pub(crate) fn take_grounds<L: Ledger>(
+    ledger: &L,
+    author: &Author,
+    records: &[Record],
+) -> Result<Vec<Record>, L::Error> {
     let mut taken = Vec::new();
     for record in records.iter().filter(|record| names_its_subject(record)).take(GROUNDS_MAX) {
         let issuer = ledger.peer(record.key.owner)?.filter(|row| row.trusted && row.peer_id != author.peer_id);

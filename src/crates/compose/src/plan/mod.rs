@@ -562,7 +562,7 @@ pub(super) fn field(field: String, old: Value, new: Value) -> FieldChange {
 }
 
 /// Returns the names of a service's peers, with the source peer first.
-pub fn ends_of(service: &Service) -> Vec<String> {
+pub(crate) fn ends_of(service: &Service) -> Vec<String> {
     std::iter::once(&service.source_peer).chain(service.targets()).cloned().collect()
 }
 
@@ -571,7 +571,7 @@ fn targets_of(service: &Service) -> Value {
 }
 
 /// Returns peer names as a compose file writes them: a string for one name, and a list otherwise.
-pub fn one_or_all(names: Vec<String>) -> Value {
+pub(crate) fn one_or_all(names: Vec<String>) -> Value {
     if let [name] = &names[..] { json!(name) } else { json!(names) }
 }
 
@@ -580,7 +580,7 @@ fn about(service: &Service) -> String {
     format!("{} → {targets}, {}", service.source_peer, service.transport)
 }
 
-pub fn new_route(route: &Route) -> RouteChange {
+pub(crate) fn new_route(route: &Route) -> RouteChange {
     RouteChange {
         symbol: Symbol::Create,
         source_cidr: route.source,
@@ -619,6 +619,6 @@ fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, M
 }
 
 /// Converts service settings into the fields of an API request.
-pub fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
+pub(crate) fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
     json!(settings).as_object().cloned().unwrap_or_default()
 }

@@ -24,7 +24,7 @@ fn net(n: u8) -> IpNet {
     format!("10.{n}.0.0/16").parse().unwrap()
 }
 
-pub fn live_peer(n: u64, name: &str, all: u64, qos_enabled: bool) -> LivePeer {
+pub(crate) fn live_peer(n: u64, name: &str, all: u64, qos_enabled: bool) -> LivePeer {
     let view = View { name: name.to_owned(), qos_enabled };
     let own = View { name: name.to_owned(), qos_enabled: true };
     let views = (0..all).map(|v| (peer_id(v), if v == n { own.clone() } else { view.clone() })).collect();
@@ -73,7 +73,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
 type DrawnService = (u64, u64, bool, bool, bool, u32, Vec<(Option<u8>, Option<u8>, u16)>);
 
 /// Generates valid live states: names are unique, settings are compatible, and all peers agree on the peer names.
-pub fn live_state() -> impl Strategy<Value = Live> {
+pub(crate) fn live_state() -> impl Strategy<Value = Live> {
     let service =
         (0u64..4, 1u64..4, any::<bool>(), any::<bool>(), any::<bool>(), 0u32..3, prop::collection::vec(route(), 0..4));
     (2u64..5, prop::collection::vec(any::<bool>(), 4), prop::collection::vec(service, 0..6), "[a-z]{1,3}").prop_map(

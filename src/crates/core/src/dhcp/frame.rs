@@ -26,7 +26,7 @@ impl To {
 }
 
 /// Builds the Ethernet frame for a client's DHCP message of at most 1,400 bytes.
-pub fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
+pub(crate) fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     let length = |header: usize| u16::try_from(header + message.len()).unwrap_or(u16::MAX).to_be_bytes();
     let mut ip = vec![0x45, 0];
     ip.extend(length(IP_BYTES + UDP_BYTES));
@@ -48,7 +48,7 @@ pub fn wrap(to: To, mac: [u8; 6], from: Ipv4Addr, message: &[u8]) -> Vec<u8> {
 /// Extracts the sender's MAC address and the DHCP message from a frame that a server sent to a client, or returns
 /// `None` for any other frame. The UDP checksum is not verified, because checksum offload leaves it unfilled if the
 /// server runs on this machine.
-pub fn unwrap(frame: &[u8]) -> Option<([u8; 6], &[u8])> {
+pub(crate) fn unwrap(frame: &[u8]) -> Option<([u8; 6], &[u8])> {
     let from = frame.get(6..12)?.try_into().ok()?;
     let packet = frame.get(ETHERNET_BYTES..).filter(|_| frame[12..14] == ETHERTYPE_IPV4)?;
     let header = usize::from(packet.first()? & 0x0f) * 4;

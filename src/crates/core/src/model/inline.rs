@@ -109,7 +109,7 @@ impl Doubt {
         Self::Declined,
     ];
 
-    pub fn from_code(code: u8) -> Option<Self> {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|doubt| *doubt as u8 == code)
     }
 

@@ -64,7 +64,8 @@ pub use invitation::{Invitation, InvitationError};
 pub(crate) use key::base64_bytes;
 #[cfg(debug_assertions)]
 pub use key::stub;
-pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
+pub(crate) use key::{KeyError, fixed_base64};
+pub use key::{PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
 pub use options::{OptionsByService, RouteKind, ServiceRecord};
 pub use path::{
@@ -73,22 +74,21 @@ pub use path::{
 };
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{
-    Denial, FindPeer, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule, Sender, is_source_network,
-    relations,
+    Denial, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule, Sender, is_source_network, relations,
 };
-pub use ports::{Destination, PORTS_MAX, Ports, PortsError};
+pub use ports::{Destination, Ports, PortsError};
 pub use random::{Rng, rng_with_secrets_from};
 pub use service::{
-    BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, Service,
-    ServiceBody, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport, check_ends, check_route,
-    default_priority, interface_name,
+    BANDWIDTH_MAX_MBPS, Contradiction, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, Service, ServiceBody,
+    ServiceState, TARGETS_PER_SERVICE_MAX, Transport, check_ends, check_route, default_priority, interface_name,
 };
 pub use service_settings::{RouteSettings, ServiceOptions, ServiceSettings};
 pub use site::SiteOptions;
 pub use sorting::{CollectMap, OrderBy};
-pub use text::{as_text, json_as_text, json_words, words};
+pub(crate) use text::json_as_text;
+pub use text::{as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
-pub use time::{Mono, TimeError, UnixTime};
+pub use time::{Mono, UnixTime};
 pub use token_bucket::TokenBucket;
 pub use uplink::{NamedUplink, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole, allowance_text, parse_allowance};
 pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};

@@ -5,7 +5,7 @@ use crate::wire::ip::{ICMP, ICMP_V6, TCP, UDP};
 use std::{fmt, net::IpAddr, ops::RangeInclusive, str::FromStr};
 
 /// The most entries that one list of protocols and ports may have.
-pub const PORTS_MAX: usize = 32;
+pub(crate) const PORTS_MAX: usize = 32;
 
 const PROTOCOL_NAMES: [(&str, u8); 3] = [("tcp", TCP), ("udp", UDP), ("icmp", ICMP)];
 const COMMAS: &str = "separate the entries with commas, as in tcp/80,tcp/443";

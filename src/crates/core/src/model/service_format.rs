@@ -56,13 +56,13 @@ pub(super) mod recorded_transport {
         any_transport: bool,
     }
 
-    pub fn serialize<S: Serializer>(transport: &Transport, s: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(transport: &Transport, s: S) -> Result<S::Ok, S::Error> {
         let any_transport = *transport == Transport::Auto;
         let transport_type = if any_transport { Transport::Tcp } else { *transport };
         Recorded { transport_type, any_transport }.serialize(s)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Transport, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Transport, D::Error> {
         let Recorded { transport_type, any_transport } = Recorded::deserialize(d)?;
         Ok(if any_transport { Transport::Auto } else { transport_type })
     }

@@ -108,8 +108,11 @@ macro_rules! settings {
     };
 }
 
+pub use as_text;
+pub(crate) use json_as_text;
+pub use json_words;
 pub(crate) use settings;
-pub use {as_text, json_as_text, json_words, words};
+pub use words;
 
 /// Truncates user input to 64 characters for quoting in an error message.
 pub fn clip(input: &str) -> String {

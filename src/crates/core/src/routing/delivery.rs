@@ -88,7 +88,7 @@ impl Forwarding {
     }
 
     /// Returns the rule behind a result of [`Self::check_policy`], and a sentence that explains it.
-    pub fn explain_denial(&self, denial: Denial) -> (String, String) {
+    pub(crate) fn explain_denial(&self, denial: Denial) -> (String, String) {
         let none = Policy::default();
         let policy = self.policy.as_deref().unwrap_or(&none);
         let reason = match self.policy {

@@ -169,11 +169,6 @@ impl Forwarding {
         self.first(source, dest, Entered::By(interface), Ports::is_any)
     }
 
-    /// Like [`Self::route_of_interfaces_for`], but considers only the routes that match all protocols and ports.
-    pub fn select_of_interfaces(&self, source: IpAddr, dest: IpAddr) -> Option<&CompiledRoute> {
-        self.first(source, dest, Entered::Unknown, Ports::is_any)
-    }
-
     fn first(
         &self,
         source: IpAddr,
@@ -266,12 +261,8 @@ impl Forwarding {
     }
 
     /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from` (dataplane.md §1).
-    pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {
-        self.check_exit_for(from, service, None, dest)
-    }
-
-    /// Like [`Self::check_exit`], but the policies also see the address of the `client`.
-    pub fn check_exit_for(
+    /// The policies also see the address of the `client`.
+    pub fn check_exit(
         &self,
         from: PeerId,
         service: ServiceId,
@@ -321,44 +312,22 @@ impl Forwarding {
     }
     /// Returns the service of an IP tunnel packet that peer `from` sent to the target peer `local`. That is the service
     /// with the most specific route that covers the packet's source and destination (dataplane.md §3).
-    pub fn tunnel_service_for(
+    pub fn tunnel_service(
         &self,
         from: PeerId,
         local: PeerId,
         source: IpAddr,
         to: Destination,
     ) -> Result<ServiceId, StreamRefusal> {
-        self.tunnel_service_where(from, local, source, to.ip, |ports| ports.may_match(to))
-    }
-
-    /// Like [`Self::tunnel_service_for`], but considers only the routes that match all protocols and ports.
-    pub fn tunnel_service(
-        &self,
-        from: PeerId,
-        local: PeerId,
-        source: IpAddr,
-        dest: IpAddr,
-    ) -> Result<ServiceId, StreamRefusal> {
-        self.tunnel_service_where(from, local, source, dest, Ports::is_any)
-    }
-
-    fn tunnel_service_where(
-        &self,
-        from: PeerId,
-        local: PeerId,
-        source: IpAddr,
-        dest: IpAddr,
-        fits: impl Fn(&Ports) -> bool,
-    ) -> Result<ServiceId, StreamRefusal> {
         let between = || self.services.iter().filter(|(_, s)| s.source == from && s.target == local);
         if between().next().is_none() {
             return Err(StreamRefusal::UnknownService);
         }
-        if !is_routable_host(dest) {
+        if !is_routable_host(to.ip) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
         let covers = |(s, d, ports): &Covered<'_>| {
-            s.is_none_or(|n| n.contains(&source)) && d.is_none_or(|n| n.contains(&dest)) && fits(ports)
+            s.is_none_or(|n| n.contains(&source)) && d.is_none_or(|n| n.contains(&to.ip)) && ports.may_match(to)
         };
         // A service with an interface and no routes is used only if no route matches.
         let best = |s: &ForwardedService| s.all_routes().filter(covers).map(specificity).max();

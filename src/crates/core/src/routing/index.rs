@@ -42,7 +42,7 @@ pub(super) enum Entered<'a> {
 }
 
 impl RouteIndex {
-    pub fn new(routes: &[CompiledRoute]) -> Self {
+    pub(crate) fn new(routes: &[CompiledRoute]) -> Self {
         let mut tiers: Vec<Tier> = Vec::new();
         for (at, route) in routes.iter().enumerate() {
             let kind = Kind {
@@ -67,7 +67,7 @@ impl RouteIndex {
     /// Returns the position in the route list of the first route that matches a packet. Routes whose destination prefix
     /// is shorter than `dest_min` bits are skipped, so that a wide route does not capture a local network. Routes that
     /// are bound to a service interface are exempt from that rule. `fits` says whether the ports of the route at a position match.
-    pub fn first(
+    pub(crate) fn first(
         &self,
         source: IpAddr,
         dest: IpAddr,

@@ -35,12 +35,12 @@ pub use networks::{
     is_single_address, is_site_private, overlap, private_ranges, source_prefix, without,
 };
 pub use offerers::Offerers;
-pub use offers::{Declined, Offer, OfferFacts, is_granted_within, judge_offers};
+pub use offers::{Declined, Offer, OfferFacts, is_granted_within};
 pub use onward::{Bypass, Onward, bypasses};
 pub use order::{CompiledRoute, Precedence, sort_routes};
 pub use own::{covers_among_others, network_of};
 pub use own_site::{HostNetworks, OwnSite};
 pub use path::{PathState, Paths, choose};
 pub use public_source::PublicSource;
-pub use servers::{SERVER_ADDRESSES_MAX, ServerAddress, shows_alias};
+pub use servers::{ServerAddress, shows_alias};
 pub use site_map::{Owner, SiteMap};

@@ -45,21 +45,12 @@ pub struct OfferFacts {
     pub unused: Vec<IpNet>,
 }
 
-/// Judges the offers of all peers except `host`, and returns them ordered by network and peer.
-///
-/// `attached` are the host's local networks, and `taken` the offers that it has routes for. A restricted member must not be
-/// able to draw the traffic of another site, so of two such members the one that has the route keeps it.
-pub fn judge_offers(
-    host: PeerId,
-    offers: &BTreeSet<Offer>,
-    attached: &BTreeSet<IpNet>,
-    taken: &BTreeSet<Offer>,
-) -> Vec<(Offer, Option<Declined>)> {
-    OfferFacts::default().judge(Some(host), offers, attached, taken)
-}
-
 impl OfferFacts {
-    /// Runs [`judge_offers`] with these facts. If `host` is `None`, it judges all offers as a host that offers nothing would.
+    /// Judges the offers of all peers except `host`, and returns them ordered by network and peer. If `host` is `None`, it
+    /// judges all offers as a host that offers nothing would.
+    ///
+    /// `attached` are the host's local networks, and `taken` the offers that it has routes for. A restricted member must not be
+    /// able to draw the traffic of another site, so of two such members the one that has the route keeps it.
     pub fn judge(
         &self,
         host: Option<PeerId>,
@@ -196,7 +187,7 @@ mod tests {
     fn verdict(offers: &[Offer], taken: &[Offer]) -> Option<Declined> {
         let (all, taken) = (offers.iter().copied().collect(), taken.iter().copied().collect());
         let attached = BTreeSet::from(["10.0.1.0/24".parse().unwrap()]);
-        let judged = judge_offers(PeerId::from_bytes([HOST; 16]), &all, &attached, &taken);
+        let judged = OfferFacts::default().judge(Some(PeerId::from_bytes([HOST; 16])), &all, &attached, &taken);
         judged.iter().find(|(offer, _)| *offer == offers[0]).unwrap().1
     }
 

@@ -7,7 +7,7 @@ use crate::model::PeerId;
 use std::net::IpAddr;
 
 /// Each address takes one conntrack label.
-pub const SERVER_ADDRESSES_MAX: usize = 16;
+pub(crate) const SERVER_ADDRESSES_MAX: usize = 16;
 
 /// An address to which a server may masquerade the flows that it forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -96,7 +96,7 @@ impl SiteMap {
     }
 
     /// Returns this host's own addresses for which the broadcast, anycast or public address `ip` stands.
-    pub fn host_behind(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> + '_ {
+    pub(crate) fn host_behind(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> + '_ {
         self.shared_addresses.get(&ip).into_iter().flatten().copied()
     }
 

@@ -26,7 +26,7 @@ pub const INIT_MAX_BYTES: usize = 4 * 1024;
 /// [`BODY_MAX_BYTES`].
 pub const SEALED_MAX_BYTES: usize = 47 * 1024;
 /// The maximum total text length of one list of endpoints in a handshake message.
-pub const ENDPOINTS_TEXT_MAX_BYTES: usize = 768;
+pub(crate) const ENDPOINTS_TEXT_MAX_BYTES: usize = 768;
 /// The maximum number of peers listed in the encrypted part of a handshake message. Their IDs fill about three quarters
 /// of its size limit.
 pub const MEMBERS_MAX: usize = 1024;
@@ -77,13 +77,13 @@ pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
 base64_bytes!(
     /// A handshake challenge of 32 random bytes, which the other agent must include in what it signs so that its
     /// signature cannot be replayed.
-    Challenge, 32);
+    pub Challenge, 32);
 base64_bytes!(
     /// The ID of an open handshake session at the responder.
-    SessionId, 16);
+    pub SessionId, 16);
 base64_bytes!(
     /// The ID of an invitation, which is derived from the invitation's secret.
-    InvitationId, 32);
+    pub InvitationId, 32);
 
 /// The nonce and the ciphertext of an encrypted message part. In JSON it is base64.
 #[derive(Clone, PartialEq, Eq)]
@@ -129,14 +129,14 @@ pub struct Identity {
 mod empty_is_none {
     use super::*;
 
-    pub fn serialize<T: fmt::Display, S: Serializer>(value: &Option<T>, s: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: fmt::Display, S: Serializer>(value: &Option<T>, s: S) -> Result<S::Ok, S::Error> {
         match value {
             Some(value) => s.collect_str(value),
             None => s.serialize_str(""),
         }
     }
 
-    pub fn deserialize<'de, T, D>(d: D) -> Result<Option<T>, D::Error>
+    pub(crate) fn deserialize<'de, T, D>(d: D) -> Result<Option<T>, D::Error>
     where
         T: FromStr,
         T::Err: fmt::Display,

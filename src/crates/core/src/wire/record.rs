@@ -11,8 +11,8 @@ use serde_json::Value;
 
 /// The maximum size of a record's canonical body, on the wire and in the store (cluster.md §6).
 pub const RECORD_MAX_BYTES: usize = 256 * 1024;
-pub const KIND_MAX_BYTES: usize = 32;
-pub const ID_MAX_BYTES: usize = 64;
+pub(crate) const KIND_MAX_BYTES: usize = 32;
+pub(crate) const ID_MAX_BYTES: usize = 64;
 
 /// The JSON key that names the signer of a tombstone, if that signer is not the record's owner. It is the only field in
 /// such a tombstone's body.

@@ -21,7 +21,7 @@ pub const HEADER_ON_BEHALF: &str = "x-arctic-on-behalf";
 /// clock skew is rejected.
 pub const CLOCK_WINDOW: Duration = Duration::from_secs(60);
 /// How long the nonce of a peer-signed request is remembered to detect replays. It is twice the allowed clock skew.
-pub const NONCE_MEMORY: Duration = Duration::from_secs(120);
+pub(crate) const NONCE_MEMORY: Duration = Duration::from_secs(120);
 /// The suffix in the value of `X-Arctic-On-Behalf` that marks a proxied API request, whose peer the operator chose with
 /// `--peer`.
 const PROXIED: &str = "proxied";

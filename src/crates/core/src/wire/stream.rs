@@ -8,7 +8,7 @@
 use crate::model::{ServiceId, words};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-pub const STREAM_VERSION: u8 = 1;
+pub(crate) const STREAM_VERSION: u8 = 1;
 /// The maximum size of a stream header, including its length field.
 pub const HEADER_MAX_BYTES: usize = LENGTH_BYTES + 2 + 16 + 2 * (1 + 16 + 2) + 8;
 pub const REPLY_BYTES: usize = 2;

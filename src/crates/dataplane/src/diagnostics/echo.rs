@@ -41,7 +41,7 @@ pub(crate) struct Prober {
 
 impl Prober {
     /// Measures the RTT to a peer over a transport, or over the IP tunnel if no transport is given. `auto` is probed over `kcp`.
-    pub async fn echo(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
+    pub(crate) async fn echo(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;
         let header = StreamHeader::echo(ServiceId::from_bytes([0; 16])).encode();
@@ -58,7 +58,7 @@ impl Prober {
 
     /// Probes a peer like [`Self::echo`], for an operator who wants to know which protocols get through. So a response
     /// does not count for kcp if it came inside TCP because UDP is blocked.
-    pub async fn ping(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
+    pub(crate) async fn ping(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let echo = self.echo(peer, by).await?;
         if by.is_some_and(|by| by != Transport::Tcp) && self.sessions.health(peer).is_some_and(|udp| udp.is_blocked) {
             return Err(EchoError::Silent("UDP is blocked, so kcp's datagrams travel over TCP".to_owned()));
@@ -67,7 +67,7 @@ impl Prober {
     }
 
     /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.
-    pub async fn open_api_stream(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
+    pub(crate) async fn open_api_stream(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;
         match by {

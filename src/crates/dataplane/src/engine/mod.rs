@@ -24,7 +24,7 @@ use crate::{
     tunnel::{ForProxy, Tunnel, tracking::Tracking},
 };
 use arctic_core::{
-    model::{Finding, Findings, PeerId, Rng},
+    model::{Finding, Findings, Rng},
     routing::Forwarding,
 };
 use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, data_plane_rng, system_seed};
@@ -39,7 +39,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::watch,
     time::{Instant, timeout},
 };
@@ -71,7 +71,9 @@ pub struct Engine {
     pub(crate) exit: Arc<Exit>,
     gate: Arc<SynAckGate>,
     prober: Arc<Prober>,
+    #[cfg(test)]
     stream_port: u16,
+    #[cfg(test)]
     session_port: u16,
     intercept: Option<InterceptPorts>,
     answers_clients: bool,
@@ -95,7 +97,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Without `intercept`, the engine needs no privileges and has no IP tunnel, and flows come from [`Engine::carry_captured`].
+    /// Without `intercept`, the engine needs no privileges and has no IP tunnel, and tests hand it its flows.
     pub(crate) fn start_with(
         config: &EngineSetup,
         forwarding: Snapshots,
@@ -223,7 +225,9 @@ impl Engine {
             exit,
             gate,
             prober,
+            #[cfg(test)]
             stream_port,
+            #[cfg(test)]
             session_port: port,
             intercept: ports,
             answers_clients: false,
@@ -240,12 +244,14 @@ impl Engine {
     }
 
     /// Returns the TCP port on which the engine accepts streams from peers.
-    pub fn stream_port(&self) -> u16 {
+    #[cfg(test)]
+    pub(crate) fn stream_port(&self) -> u16 {
         self.stream_port
     }
 
     /// Returns the main UDP port of the sessions.
-    pub fn session_port(&self) -> u16 {
+    #[cfg(test)]
+    pub(crate) fn session_port(&self) -> u16 {
         self.session_port
     }
 
@@ -254,8 +260,9 @@ impl Engine {
     }
 
     /// Forwards the connection `client` in a new task, as if TProxy had captured it on its way from the address
-    /// `source` to `dest`. Tests and benchmarks use this to run without privileges.
-    pub fn carry_captured(&self, client: TcpStream, source: SocketAddr, dest: SocketAddr) {
+    /// `source` to `dest`. Tests use this to run without privileges.
+    #[cfg(test)]
+    pub(crate) fn carry_captured(&self, client: tokio::net::TcpStream, source: SocketAddr, dest: SocketAddr) {
         match sockets::tune_edge(&client) {
             Ok(()) => self.gate.admit(client, source, dest),
             // The connection has already closed, so there is nothing to refuse.
@@ -266,7 +273,8 @@ impl Engine {
     }
 
     /// Returns whether the pool for a target peer holds as many idle TLS connections as it aims to keep.
-    pub fn is_warm(&self, target: PeerId) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_warm(&self, target: arctic_core::model::PeerId) -> bool {
         self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
     }
 
@@ -322,7 +330,7 @@ impl Engine {
 
     /// Flushes, for a limited time, the buffered data of flows whose sender has finished, and logs what remains
     /// undelivered. No new flows are accepted afterwards.
-    pub async fn finish_deliveries(&self) {
+    pub(crate) async fn finish_deliveries(&self) {
         self.source.copier.deliveries.finish(&self.control, self.source.timing.stop).await;
     }
 

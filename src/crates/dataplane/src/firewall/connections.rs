@@ -64,7 +64,7 @@ pub(crate) enum Denial {
 
 impl Permission {
     /// Returns the permission of a connection that opens while the firewall is not asked.
-    pub fn assumed(syn: Probe) -> Self {
+    pub(crate) fn assumed(syn: Probe) -> Self {
         Self {
             segment: Probe { is_established: true, ..syn },
             mss: None,
@@ -86,14 +86,14 @@ impl Permission {
     }
 
     /// Returns the destination after any port forward.
-    pub fn dest(&self) -> SocketAddr {
+    pub(crate) fn dest(&self) -> SocketAddr {
         self.segment.dest
     }
 }
 
 impl Firewall {
     /// Waits for the decision on a new connection.
-    pub async fn admit(self: &Arc<Self>, syn: Probe) -> Result<Permission, Denial> {
+    pub(crate) async fn admit(self: &Arc<Self>, syn: Probe) -> Result<Permission, Denial> {
         match self.judge(syn).await {
             Verdict::Accepted(accepted) => {
                 let found = self.find_way(syn, accepted).await.map_err(|_| Denial::Unreachable)?;
@@ -105,7 +105,7 @@ impl Firewall {
     }
 
     /// Waits for a verdict. Like a client's SYN, the probe is repeated for as long as it is dropped.
-    pub async fn judge(&self, syn: Probe) -> Verdict {
+    pub(crate) async fn judge(&self, syn: Probe) -> Verdict {
         let mut timeout = SYN_TIMEOUT;
         loop {
             match self.ask_when_possible(syn, timeout).await {
@@ -172,7 +172,7 @@ impl Firewall {
 
     /// Runs the `work` of an open connection while the firewall accepts its segments. Returns `None` if the connection must be
     /// reset. The firewall is normally asked only when `work` is woken, so an idle connection costs nothing.
-    pub async fn supervise<F: Future + Unpin>(
+    pub(crate) async fn supervise<F: Future + Unpin>(
         &self,
         mut permission: Permission,
         server: Weak<TcpStream>,

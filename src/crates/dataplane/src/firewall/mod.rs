@@ -64,7 +64,7 @@ struct Sent<'a> {
 }
 
 impl Firewall {
-    pub fn new(lifecycle: Lifecycle, findings: Findings, has_tunnel: bool, own_mark: u32) -> Arc<Self> {
+    pub(crate) fn new(lifecycle: Lifecycle, findings: Findings, has_tunnel: bool, own_mark: u32) -> Arc<Self> {
         Arc::new(Self {
             lifecycle,
             findings,
@@ -79,13 +79,13 @@ impl Firewall {
     }
 
     /// Returns whether the firewall judges what this host delivers.
-    pub fn is_asked(&self, forwarding: &Forwarding) -> bool {
+    pub(crate) fn is_asked(&self, forwarding: &Forwarding) -> bool {
         self.has_tunnel && forwarding.asks_firewall
     }
 
     /// Begins to send probes through the tunnel's device, unless one is attached already. Reports a finding if no verdicts can be
     /// read.
-    pub fn attach(&self, device: &Arc<Device>, forwarding: &Forwarding) {
+    pub(crate) fn attach(&self, device: &Arc<Device>, forwarding: &Forwarding) {
         let mut state = lock(&self.state);
         if state.link.is_some() || !self.has_tunnel {
             return;
@@ -102,19 +102,19 @@ impl Firewall {
         self.findings.set("verdicts", Vec::from_iter(finding));
     }
 
-    pub fn detach(&self) {
+    pub(crate) fn detach(&self) {
         lock(&self.state).link = None;
     }
 
     /// Asks the firewall on behalf of the processes that drain after a reload.
-    pub async fn serve_predecessors(self: &Arc<Self>) {
+    pub(crate) async fn serve_predecessors(self: &Arc<Self>) {
         if self.has_tunnel {
             relay::serve(self).await;
         }
     }
 
     /// Handles a packet addressed to the probes' source. If it is a reset or an ICMP error, records it as that probe's verdict.
-    pub fn take_response(&self, packet: &[u8], header: &Header) {
+    pub(crate) fn take_response(&self, packet: &[u8], header: &Header) {
         if let Some((token, verdict)) = read_rejection(packet, header) {
             lock(&self.state).waiting.entry(token).and_modify(|known| *known = Some(verdict));
         }
@@ -122,7 +122,7 @@ impl Firewall {
 
     /// Returns whether Arctic's rules are missing, as after a reload of the firewall. The firewall would then judge an alias
     /// instead of the client.
-    pub fn lacks_rules(&self) -> bool {
+    pub(crate) fn lacks_rules(&self) -> bool {
         self.has_tunnel && !lock(&self.rules).are_installed().unwrap_or(false)
     }
 

@@ -79,7 +79,7 @@ pub(crate) struct Way {
 }
 
 impl Probe {
-    pub fn syn(client: Option<IpAddr>, client_port: u16, dest: SocketAddr, is_onward: bool) -> Self {
+    pub(crate) fn syn(client: Option<IpAddr>, client_port: u16, dest: SocketAddr, is_onward: bool) -> Self {
         Self {
             client,
             client_port,
@@ -92,13 +92,13 @@ impl Probe {
         }
     }
 
-    pub fn connection(&self) -> ProbedConnection {
+    pub(crate) fn connection(&self) -> ProbedConnection {
         let named = self.named.unwrap_or(self.dest);
         ProbedConnection { source: self.source(), named, dest: self.dest, mark: self.connection_mark }
     }
 
     /// Returns the source by which conntrack and routing know the probe.
-    pub fn source(&self) -> SocketAddr {
+    pub(crate) fn source(&self) -> SocketAddr {
         let port = if self.client_port == 0 { TEST_PORT } else { self.client_port };
         let family = Family::of(self.dest.ip());
         let alias = if self.uses_main_table { main_table_alias(family) } else { probe_alias(family, self.is_onward) };
@@ -110,7 +110,7 @@ impl Probe {
     ///
     /// The client's address stands where a signed connection has its MD5 digest (RFC 2385). If Arctic's rules are missing and
     /// the probe reaches the server, the server therefore ignores it.
-    pub fn packet(&self, token: u32) -> io::Result<Vec<u8>> {
+    pub(crate) fn packet(&self, token: u32) -> io::Result<Vec<u8>> {
         let ProbedConnection { source, named, .. } = self.connection();
         let mut segment = [source.port().to_be_bytes(), named.port().to_be_bytes()].concat();
         segment.extend([token.to_be_bytes(); 2].concat());

@@ -70,7 +70,7 @@ fn ports_of(path: &PeerPath) -> impl Iterator<Item = (u8, u16)> + '_ {
 }
 
 impl Control {
-    pub fn new(rng: Rng, own_ports: BTreeSet<(u8, u16)>, inherited: Option<BTreeSet<IpAddr>>) -> Self {
+    pub(crate) fn new(rng: Rng, own_ports: BTreeSet<(u8, u16)>, inherited: Option<BTreeSet<IpAddr>>) -> Self {
         let has_had_short_cut = inherited.is_some();
         Self { peers: BTreeMap::new(), rng, own_ports, inherited, has_had_short_cut, is_stopping: false }
     }

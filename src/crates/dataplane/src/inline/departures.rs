@@ -30,7 +30,7 @@ pub(super) struct Departures {
 
 impl Departures {
     /// Runs while this process may get proxied connections or still has some, which can be long after a reload.
-    pub async fn watch(self) {
+    pub(crate) async fn watch(self) {
         loop {
             let forwarding = self.source.forwarding.borrow().clone();
             let is_serving = forwarding.inline.own.is_some() && !self.source.lifecycle.phase().is_retired();

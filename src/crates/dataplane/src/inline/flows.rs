@@ -146,7 +146,7 @@ fn count_packet(service: &ServiceCounters, to_target: bool, bytes: usize) {
 }
 
 impl Flows {
-    pub fn count(&mut self, counters: &Counters, packet: &Sighting<'_>) -> Placed {
+    pub(crate) fn count(&mut self, counters: &Counters, packet: &Sighting<'_>) -> Placed {
         let is_full = self.0.len() >= FLOWS_MAX;
         let flow = match self.0.entry(packet.key) {
             // An earlier connection may have had the same ports.
@@ -173,7 +173,7 @@ impl Flows {
     }
 
     /// Ends the flows that have been idle for too long, or have lost their service. Call this once per second.
-    pub fn expire(&mut self, has_service: impl Fn(ServiceId) -> bool) {
+    pub(crate) fn expire(&mut self, has_service: impl Fn(ServiceId) -> bool) {
         self.0.retain(|_, flow| {
             flow.idle_seconds += 1;
             let limit = if flow.is_closed() { CLOSED_SECONDS_MAX } else { IDLE_SECONDS_MAX };

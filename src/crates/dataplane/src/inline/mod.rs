@@ -67,7 +67,7 @@ struct Running {
 
 impl Inline {
     /// Starts a task that waits until this host is an inline server. `is_reload` says whether an older process hands over.
-    pub fn start(
+    pub(crate) fn start(
         config: &EngineSetup,
         source: Arc<Source>,
         short_cuts: Arc<ShortCuts>,
@@ -87,13 +87,13 @@ impl Inline {
     }
 
     /// Takes the inline packets and the reports out of a batch of a peer's datagrams.
-    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
+    pub(crate) fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
         let running = lock(&self.running).clone();
         running.inspect(|running| running.deliver(peer, batch));
     }
 
     /// Handles a challenge that has arrived by plain routing.
-    pub fn receive_plain(&self, way: Way, datagram: &[u8]) {
+    pub(crate) fn receive_plain(&self, way: Way, datagram: &[u8]) {
         let running = lock(&self.running).clone();
         running.inspect(|running| running.answer_challenge(way, datagram));
     }

@@ -95,12 +95,12 @@ pub(super) struct Output<'a> {
 }
 
 impl Packet<'_> {
-    pub fn hold(&self) -> HeldPacket {
+    pub(crate) fn hold(&self) -> HeldPacket {
         let Self { header, peer, is_leaving, local, .. } = *self;
         HeldPacket { bytes: self.bytes.to_vec(), header, peer, is_leaving, local }
     }
 
-    pub fn key(&self) -> FlowKey {
+    pub(crate) fn key(&self) -> FlowKey {
         let Header { source, dest, protocol, len, .. } = self.header;
         let (from, to) = match self.header.role(&self.bytes[..len]) {
             Ok(Some(Role::Data { from, to })) => (from, to),
@@ -113,19 +113,19 @@ impl Packet<'_> {
 }
 
 impl HeldPacket {
-    pub fn packet(&mut self) -> Packet<'_> {
+    pub(crate) fn packet(&mut self) -> Packet<'_> {
         let Self { header, peer, is_leaving, local, .. } = *self;
         Packet { bytes: &mut self.bytes, header, peer, is_leaving, local }
     }
 }
 
 impl Packets {
-    pub fn new(admit: mpsc::UnboundedSender<QueuedPacket>) -> Self {
+    pub(crate) fn new(admit: mpsc::UnboundedSender<QueuedPacket>) -> Self {
         let (forwarding, owners, credible, flows) = Default::default();
         Self { forwarding, owners, credible, flows, admit }
     }
 
-    pub fn follow(&mut self, forwarding: Arc<Forwarding>, credible: BTreeSet<IpAddr>) {
+    pub(crate) fn follow(&mut self, forwarding: Arc<Forwarding>, credible: BTreeSet<IpAddr>) {
         self.credible = credible;
         if !Arc::ptr_eq(&self.forwarding, &forwarding) {
             let peers = forwarding.inline.peers.iter();

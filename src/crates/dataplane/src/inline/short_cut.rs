@@ -99,7 +99,7 @@ async fn expect(stand_in: &StandIn, limit: Duration, is_enough: impl Fn(Received
 }
 
 impl Splicer {
-    pub fn new(wire: Arc<LinuxWire>) -> Self {
+    pub(crate) fn new(wire: Arc<LinuxWire>) -> Self {
         Self { wire, rate: Mutex::default(), blocked: Mutex::default() }
     }
 

@@ -59,7 +59,7 @@ pub(crate) struct FlowAdmission {
 }
 
 impl FlowAdmission {
-    pub fn new(flows_max: usize, budget: Arc<Budget>, findings: Findings) -> Self {
+    pub(crate) fn new(flows_max: usize, budget: Arc<Budget>, findings: Findings) -> Self {
         let (sites, clients) = (Permits::new(usize::MAX, usize::MAX), Permits::new(usize::MAX, usize::MAX));
         let (permits, waiters) =
             (Arc::new(Semaphore::new(flows_max)), Semaphore::new(budget.total_bytes() / BYTES_PER_WAITER));
@@ -95,7 +95,7 @@ impl FlowAdmission {
     }
 
     /// Clears the finding about a shortage once no flow has lacked room for `SHORTAGE_LASTS`. It never returns.
-    pub async fn expire(&self) {
+    pub(crate) async fn expire(&self) {
         loop {
             sleep(SHORTAGE_LASTS / 6).await;
             if lock(&self.shortage).take_if(|(_, last)| last.elapsed() >= SHORTAGE_LASTS).is_some() {
@@ -127,7 +127,7 @@ impl FlowAdmission {
         )
     }
 
-    pub fn admits(&self, client: Client) -> bool {
+    pub(crate) fn admits(&self, client: Client) -> bool {
         let ((flows, of_limit, of_memory), own, of_site) =
             (self.usage(), self.clients.count(&client), self.sites.count(&client.0));
         let fits = |used: f64, count_max: usize| {

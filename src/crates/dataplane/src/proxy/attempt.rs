@@ -40,7 +40,7 @@ pub(super) enum Via {
 }
 
 impl Via {
-    pub fn public_key(&self) -> PublicKey {
+    pub(crate) fn public_key(&self) -> PublicKey {
         match self {
             Self::Tcp(target) => target.public_key,
             Self::Kcp { public_key, .. } => *public_key,
@@ -72,7 +72,7 @@ pub(super) enum Stream {
 
 impl Stream {
     /// Ends a stream that has carried no data, and returns its TCP connection to the pool.
-    pub fn release(self, copier: &Arc<Copier>) {
+    pub(crate) fn release(self, copier: &Arc<Copier>) {
         if let Self::Tcp(carrier, target) = self {
             copier.release(carrier, target);
         }
@@ -139,7 +139,7 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    pub async fn run(&mut self) -> Result<(Stream, Progress), NotOpened> {
+    pub(crate) async fn run(&mut self) -> Result<(Stream, Progress), NotOpened> {
         let mut hedged = HedgedAttempt::new(self.via.plan(), self.peer, &self.source.timing);
         let mut legs = Legs::default();
         loop {

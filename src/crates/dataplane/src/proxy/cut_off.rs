@@ -61,14 +61,14 @@ struct Target {
 pub(crate) struct Targets(Mutex<BTreeMap<ServiceId, BTreeMap<PeerId, Target>>>);
 
 impl Targets {
-    pub fn cut_off(&self) -> CutOff {
+    pub(crate) fn cut_off(&self) -> CutOff {
         let services = lock(&self.0);
         let all = services.iter().flat_map(|(service, targets)| targets.iter().map(move |target| (service, target)));
         all.filter(|(_, (_, target))| target.is_cut_off).map(|(service, (peer, _))| (*service, *peer)).collect()
     }
 
     /// Forgets the targets that have left their service or are its only one, which also ends their tests.
-    pub fn prune(&self, forwarding: &Forwarding) {
+    pub(crate) fn prune(&self, forwarding: &Forwarding) {
         lock(&self.0).retain(|id, targets| {
             let Some(service) = forwarding.services.get(id).filter(|s| !s.other_targets.is_empty()) else {
                 return false;

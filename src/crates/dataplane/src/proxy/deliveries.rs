@@ -50,7 +50,7 @@ pub(crate) struct Delivery {
 }
 
 impl Deliveries {
-    pub fn track(self: &Arc<Self>, client: SocketAddr, destination: SocketAddr) -> Delivery {
+    pub(crate) fn track(self: &Arc<Self>, client: SocketAddr, destination: SocketAddr) -> Delivery {
         let mut flows = lock(&self.flows);
         let number = flows.next_number;
         flows.next_number += 1;
@@ -60,7 +60,7 @@ impl Deliveries {
 
     /// Shuts the engine down cleanly. Waits for the flows for at most `timeout`, and logs those that are unfinished by
     /// then. Only the first call waits.
-    pub async fn finish(&self, control: &Control, timeout: Duration) {
+    pub(crate) async fn finish(&self, control: &Control, timeout: Duration) {
         if !control.begin_stop() {
             return;
         }
@@ -100,7 +100,7 @@ impl Deliveries {
 
 impl Delivery {
     /// Reports how many bytes the flow still holds, or `None` if a shutdown need not wait for the flow.
-    pub fn report(&self, bytes: Option<usize>) {
+    pub(crate) fn report(&self, bytes: Option<usize>) {
         let (client, destination) = self.ends;
         let awaited = &mut lock(&self.deliveries.flows).awaited;
         match bytes {
@@ -110,7 +110,7 @@ impl Delivery {
     }
 
     /// Returns a second guard that makes a shutdown wait for the same flow. The second guard may outlive the first.
-    pub fn split(&self) -> Self {
+    pub(crate) fn split(&self) -> Self {
         self.deliveries.track(self.ends.0, self.ends.1)
     }
 }

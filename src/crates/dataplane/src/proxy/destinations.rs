@@ -56,7 +56,14 @@ impl Default for Destinations {
 
 impl Destinations {
     /// Records whether the target peer could connect to a destination.
-    pub fn learn(&self, service: &ForwardedService, client: IpAddr, dest: SocketAddr, answers: bool, now: Instant) {
+    pub(crate) fn learn(
+        &self,
+        service: &ForwardedService,
+        client: IpAddr,
+        dest: SocketAddr,
+        answers: bool,
+        now: Instant,
+    ) {
         let Some(mark) = service.mark else { return };
         let mut taken = lock(&self.taken);
         if taken.len() >= MAX_STEADY {
@@ -78,13 +85,13 @@ impl Destinations {
     }
 
     /// Records that a client has completed its TCP handshake for a destination.
-    pub fn client_connected(&self, service: &ForwardedService, dest: SocketAddr) {
+    pub(crate) fn client_connected(&self, service: &ForwardedService, dest: SocketAddr) {
         if let Some(mark) = service.mark {
             lock(&self.early_synacks).remove(&(mark, dest));
         }
     }
 
-    pub fn may_send_synack_early(&self, mark: u32, client: IpAddr, dest: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn may_send_synack_early(&self, mark: u32, client: IpAddr, dest: SocketAddr, now: Instant) -> bool {
         let mut known = lock(&self.known);
         match known.accepts(&(mark, dest)) {
             Some(true) => drop(known),
@@ -103,7 +110,7 @@ impl Destinations {
         may
     }
 
-    pub fn is_in_steady_use(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn is_in_steady_use(&self, mark: u32, dest: SocketAddr, now: Instant) -> bool {
         let taken = lock(&self.taken);
         taken.get(&(mark, dest)).is_some_and(|(in_a_row, last)| *in_a_row >= STEADY_FROM && now - *last < VOUCHED_FOR)
     }
@@ -114,9 +121,9 @@ pub(super) mod tests {
     use super::*;
     use arctic_core::model::{PeerId, Rng, Transport, UnixTime};
 
-    pub const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    pub(crate) const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 
-    pub fn service() -> ForwardedService {
+    pub(crate) fn service() -> ForwardedService {
         let peer = |n| PeerId::mint(UnixTime::from_ms(n), &mut Rng::from_seed([1; 32]));
         ForwardedService {
             source: peer(1),

@@ -168,7 +168,7 @@ impl<S: ProxyCarrier> Drop for Idle<'_, S> {
 
 impl Exit {
     /// Spawns a task to serve a stream that a peer has opened in its kcp session.
-    pub fn accept_kcp(self: &Arc<Self>, stream: KcpStream, peer: PeerId) {
+    pub(crate) fn accept_kcp(self: &Arc<Self>, stream: KcpStream, peer: PeerId) {
         let exit = self.clone();
         self.lifecycle.spawn_flow(async move { drop(exit.serve_stream(stream, peer, None).await) });
     }
@@ -183,7 +183,7 @@ impl Exit {
     }
 
     /// Accepts connections from other peers until a reload or shutdown closes the listeners.
-    pub async fn serve(self: Arc<Self>, listener: UplinkListener) {
+    pub(crate) async fn serve(self: Arc<Self>, listener: UplinkListener) {
         while let Some(accepted) = self.lifecycle.run_until(Phase::is_retired, listener.accept()).await {
             match accepted {
                 Ok((tcp, from)) => self.enter(tcp, from),
@@ -196,7 +196,10 @@ impl Exit {
     }
 
     /// Accepts the `tcp` transport connections that peers make to the API port, until a reload or shutdown closes the listeners.
-    pub async fn serve_api_port(self: Arc<Self>, streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>) {
+    pub(crate) async fn serve_api_port(
+        self: Arc<Self>,
+        streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
+    ) {
         let taken = async {
             while let Some((tcp, from)) = streams.lock().await.recv().await {
                 self.enter(tcp, from);
@@ -578,7 +581,7 @@ impl Exit {
     /// not known yet, first waits briefly for gossip to deliver it.
     async fn permitting(&self, peer: PeerId, header: &StreamHeader) -> Result<Arc<Forwarding>, StreamRefusal> {
         let check = |f: &Forwarding| {
-            f.check_exit_for(peer, header.service, Some(header.source.ip()), header.dest)?;
+            f.check_exit(peer, header.service, Some(header.source.ip()), header.dest)?;
             f.check_source(header.service, header.transparent, header.source.ip(), header.dest.ip())
         };
         let behind =

@@ -50,7 +50,7 @@ pub(super) struct Guesses {
 impl Guesses {
     /// Returns whether to send the SYN-ACK on a guess. A new guess is recorded, and adds to the debts of the client and the
     /// network.
-    pub fn try_guess(&mut self, mark: u32, client: IpAddr, dest: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn try_guess(&mut self, mark: u32, client: IpAddr, dest: SocketAddr, now: Instant) -> bool {
         let debtors = Debtor::both(mark, client, dest);
         if debtors.iter().any(|debtor| self.debt(*debtor, now) >= debtor.limit()) {
             return false;
@@ -67,7 +67,7 @@ impl Guesses {
     }
 
     /// Records the first result for a destination, whether or not it was guessed.
-    pub fn handle_result(&mut self, mark: u32, client: IpAddr, dest: SocketAddr, accepts: bool, now: Instant) {
+    pub(crate) fn handle_result(&mut self, mark: u32, client: IpAddr, dest: SocketAddr, accepts: bool, now: Instant) {
         self.open.remove(&(mark, dest));
         self.charge(Debtor::both(mark, client, dest), if accepts { -2 } else { 1 }, now);
     }

@@ -39,7 +39,7 @@ pub(crate) struct Intercept {
 }
 
 impl Intercept {
-    pub fn listen(mark: u32) -> Result<Self, ListenError> {
+    pub(crate) fn listen(mark: u32) -> Result<Self, ListenError> {
         let v4 = Listener::new((Ipv4Addr::LOCALHOST, 0).into(), mark)?;
         // A transparent socket can bind to an address that does not exist, so this works even while IPv6 is disabled.
         match Listener::new((Ipv6Addr::LOCALHOST, 0).into(), mark) {
@@ -51,12 +51,12 @@ impl Intercept {
         }
     }
 
-    pub fn ports(&self) -> InterceptPorts {
+    pub(crate) fn ports(&self) -> InterceptPorts {
         InterceptPorts { v4: self.v4.addr.port(), v6: self.v6.as_ref().map(|v6| v6.addr.port()) }
     }
 
     /// Spawns the loops that accept captured connections until a reload or shutdown.
-    pub fn accept(self, gate: &Arc<SynAckGate>, counters: &Arc<Counters>, lifecycle: &Lifecycle) {
+    pub(crate) fn accept(self, gate: &Arc<SynAckGate>, counters: &Arc<Counters>, lifecycle: &Lifecycle) {
         for listener in [Some(self.v4), self.v6].into_iter().flatten() {
             lifecycle.spawn_acceptor(accept(listener, gate.clone(), counters.clone(), lifecycle.clone()));
         }

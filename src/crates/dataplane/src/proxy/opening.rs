@@ -54,7 +54,7 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    pub fn new(header: StreamHeader, quota: SendQuota, counters: Arc<ServiceCounters>, memory: Share) -> Self {
+    pub(crate) fn new(header: StreamHeader, quota: SendQuota, counters: Arc<ServiceCounters>, memory: Share) -> Self {
         Self {
             counters,
             quota,
@@ -69,7 +69,7 @@ impl Opening {
 
     /// Encodes the stream header again before the stream is sent on another connection to the target peer.
     /// Connections that are used in parallel have the same ticket, so a header that is partly sent never changes.
-    pub fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         let header = self.header.encode();
         let length = header.len();
         self.held.splice(..self.header_bytes, header);
@@ -78,14 +78,14 @@ impl Opening {
 
     /// Returns whether the client has sent data and has not reset its connection. This host has already acknowledged
     /// that data, so giving up on the flow would lose bytes that the client considers delivered.
-    pub fn owes_delivery(&self, client: Option<&TcpStream>) -> bool {
+    pub(crate) fn owes_delivery(&self, client: Option<&TcpStream>) -> bool {
         let Some(client) = client.filter(|_| !self.client_was_reset) else { return false };
         self.held.len() > self.header_bytes
             || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
     }
 
     /// Sends the client's data so far, and waits for the target peer's reply.
-    pub fn poll<S: ProxyCarrier>(
+    pub(crate) fn poll<S: ProxyCarrier>(
         &mut self,
         cx: &mut Context<'_>,
         carrier: &mut S,

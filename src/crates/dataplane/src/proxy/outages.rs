@@ -23,7 +23,7 @@ pub(crate) struct Outages(Mutex<BTreeMap<PeerId, Outage>>);
 
 impl Outages {
     /// Notes the peers that are down, and forgets those that are no longer trusted.
-    pub fn follow(&self, now: Instant, forwarding: &Forwarding) {
+    pub(crate) fn follow(&self, now: Instant, forwarding: &Forwarding) {
         forwarding.unreachable.iter().for_each(|peer| self.handle_failure(now, *peer));
         lock(&self.0).retain(|peer, _| forwarding.peers.contains_key(peer));
     }

@@ -58,7 +58,7 @@ fn path_of(service: &ForwardedService) -> Path {
 }
 
 impl Reachability {
-    pub fn new(
+    pub(crate) fn new(
         local: PeerId,
         forwarding: Snapshots,
         prober: Arc<Prober>,
@@ -68,13 +68,13 @@ impl Reachability {
         Self { local, forwarding, prober, chooser, lifecycle, failed: Mutex::default(), probes: Mutex::default() }
     }
 
-    pub fn handle_failure(&self, service: &ForwardedService) {
+    pub(crate) fn handle_failure(&self, service: &ForwardedService) {
         lock(&self.failed).insert(path_of(service));
         lock(&self.probes).retain(|path, probe| *path != path_of(service) || probe.borrow().is_none());
     }
 
     /// Returns whether the target peer of the service with this fwmark may be down.
-    pub fn is_in_doubt(&self, mark: u32) -> bool {
+    pub(crate) fn is_in_doubt(&self, mark: u32) -> bool {
         let forwarding = self.forwarding.borrow();
         if forwarding.unreachable.is_empty() && lock(&self.failed).is_empty() {
             return false;
@@ -86,7 +86,7 @@ impl Reachability {
 
     /// Returns whether a service's current target peer is reachable. Returns true immediately unless that peer is
     /// suspected to be down, in which case a probe must succeed within `limit`.
-    pub async fn confirm(self: &Arc<Self>, service: &ForwardedService, limit: Duration) -> bool {
+    pub(crate) async fn confirm(self: &Arc<Self>, service: &ForwardedService, limit: Duration) -> bool {
         if !service.mark.is_some_and(|mark| self.is_in_doubt(mark)) {
             return true;
         }

@@ -43,14 +43,14 @@ pub(crate) struct ReturnRoutes {
 }
 
 impl ReturnRoutes {
-    pub fn new(findings: Findings) -> Arc<Self> {
+    pub(crate) fn new(findings: Findings) -> Arc<Self> {
         Arc::new(Self { findings, probes: Semaphore::new(PROBES_MAX), missing: Mutex::default() })
     }
 
     /// Probes a server from this host's address while a connection from a client's address waits for its SYN-ACK, and sets a
     /// finding if only the probe gets a response. It then refuses a test connection (client port 0), but leaves a real client
     /// waiting. It refuses both if the server's host is unreachable.
-    pub async fn examine(&self, peer: PeerId, header: &StreamHeader, mark: u32) -> StreamRefusal {
+    pub(crate) async fn examine(&self, peer: PeerId, header: &StreamHeader, mark: u32) -> StreamRefusal {
         sleep(PROBE_AFTER).await;
         let (is_test, permit) = (header.source.port() == 0, self.probes.try_acquire());
         if !is_test && permit.is_err() {
@@ -77,7 +77,7 @@ impl ReturnRoutes {
     }
 
     /// Withdraws the finding about `server`, because it has responded to the address of a client of `peer`.
-    pub fn confirm(&self, peer: PeerId, server: IpAddr) {
+    pub(crate) fn confirm(&self, peer: PeerId, server: IpAddr) {
         let mut missing = lock(&self.missing);
         if missing.remove(&(peer, server)).is_some() {
             self.report(&missing);
@@ -85,7 +85,7 @@ impl ReturnRoutes {
     }
 
     /// Withdraws the reports that are old, or whose clients no longer keep their addresses.
-    pub async fn expire(self: Arc<Self>, mut snapshots: Snapshots) {
+    pub(crate) async fn expire(self: Arc<Self>, mut snapshots: Snapshots) {
         loop {
             tokio::select! {
                 biased;

@@ -81,7 +81,7 @@ pub(crate) struct Proxied {
 
 impl Proxied {
     /// Completes when the other server's agent or one of the addresses is known to have gone.
-    pub async fn abandoned(&self) {
+    pub(crate) async fn abandoned(&self) {
         self.abandoned.cancelled().await;
     }
 }
@@ -95,7 +95,13 @@ impl Drop for Proxied {
 
 impl ShortCuts {
     /// Handles a SYN in either direction. `doubt` is a reason why its connection must travel as packets.
-    pub fn handle_syn(&self, peer: PeerId, arriving: Tuple, client: Option<TcpEnd>, doubt: Option<Doubt>) -> Next {
+    pub(crate) fn handle_syn(
+        &self,
+        peer: PeerId,
+        arriving: Tuple,
+        client: Option<TcpEnd>,
+        doubt: Option<Doubt>,
+    ) -> Next {
         let mut table = lock(&self.0);
         let is_repeated =
             |known: &&Connection| client.is_some_and(|new| new.initial_sequence == known.client.initial_sequence);
@@ -119,7 +125,7 @@ impl ShortCuts {
     }
 
     /// Handles any other segment that leaves this host.
-    pub fn handle_leaving(&self, arriving: Tuple, kind: Kind) -> Next {
+    pub(crate) fn handle_leaving(&self, arriving: Tuple, kind: Kind) -> Next {
         let mut table = lock(&self.0);
         let Some(known) = table.connections.get_mut(&arriving) else { return Next::Pass(None) };
         match (&known.stage, kind) {
@@ -132,7 +138,7 @@ impl ShortCuts {
     }
 
     /// Handles any other segment that arrives from a peer.
-    pub fn handle_arriving(&self, arriving: Tuple, kind: Kind, tag: Tag) -> Next {
+    pub(crate) fn handle_arriving(&self, arriving: Tuple, kind: Kind, tag: Tag) -> Next {
         let mut table = lock(&self.0);
         let told = if let Tag::Packets(doubt) = tag { Some(doubt) } else { None };
         let Some(known) = table.connections.get_mut(&arriving) else { return Next::Pass(told) };
@@ -149,7 +155,7 @@ impl ShortCuts {
     }
 
     /// Forgets a connection, unless another one has taken its ports.
-    pub fn forget(&self, arriving: Tuple, client: TcpEnd) {
+    pub(crate) fn forget(&self, arriving: Tuple, client: TcpEnd) {
         let mut table = lock(&self.0);
         if table.connections.get(&arriving).is_some_and(|known| known.client == client) {
             table.connections.remove(&arriving);
@@ -157,7 +163,7 @@ impl ShortCuts {
     }
 
     /// Keeps the tested stand-in of a client until its stream arrives.
-    pub fn reserve(&self, client: TcpEnd, stand_in: StandIn, wire: Arc<LinuxWire>) {
+    pub(crate) fn reserve(&self, client: TcpEnd, stand_in: StandIn, wire: Arc<LinuxWire>) {
         let mut table = lock(&self.0);
         if let Some(known) = table.connections.get_mut(&stand_in.ends()).filter(|known| known.client == client) {
             known.stage = Stage::Reserved(Box::new(stand_in), wire);
@@ -165,7 +171,7 @@ impl ShortCuts {
     }
 
     /// Notes that the proxy has taken a connection.
-    pub fn commit(self: &Arc<Self>, arriving: Tuple, client: TcpEnd) -> Proxied {
+    pub(crate) fn commit(self: &Arc<Self>, arriving: Tuple, client: TcpEnd) -> Proxied {
         let abandoned = CancellationToken::new();
         let mut table = lock(&self.0);
         table.proxied += 1;
@@ -176,7 +182,11 @@ impl ShortCuts {
     }
 
     /// Completes the handshake of a reserved connection, whose stream has arrived from `peer`.
-    pub fn activate(self: &Arc<Self>, peer: PeerId, arriving: Tuple) -> Result<(TcpStream, Proxied), StreamRefusal> {
+    pub(crate) fn activate(
+        self: &Arc<Self>,
+        peer: PeerId,
+        arriving: Tuple,
+    ) -> Result<(TcpStream, Proxied), StreamRefusal> {
         let (client, stand_in, wire) =
             lock(&self.0).take_reserved(peer, arriving).ok_or(StreamRefusal::ConnectionRefused)?;
         let proxied = self.commit(arriving, client);
@@ -191,25 +201,25 @@ impl ShortCuts {
     }
 
     /// Forgets the handshakes that have led nowhere.
-    pub fn expire(&self) {
+    pub(crate) fn expire(&self) {
         let stays =
             |known: &Connection| matches!(known.stage, Stage::Proxied(_)) || known.began_at.elapsed() < HANDSHAKE_MAX;
         lock(&self.0).connections.retain(|_, known| stays(known));
     }
 
-    pub fn has_proxied(&self) -> bool {
+    pub(crate) fn has_proxied(&self) -> bool {
         lock(&self.0).proxied > 0
     }
 
     /// Returns the peers' addresses with which this host has proxied connections.
-    pub fn addresses_in_use(&self) -> BTreeSet<(PeerId, IpAddr)> {
+    pub(crate) fn addresses_in_use(&self) -> BTreeSet<(PeerId, IpAddr)> {
         let table = lock(&self.0);
         let proxied = table.connections.iter().filter(|(_, known)| matches!(known.stage, Stage::Proxied(_)));
         proxied.map(|(arriving, known)| (known.peer, arriving.source.ip())).collect()
     }
 
     /// Resets the proxied connections with one of a peer's addresses.
-    pub fn abandon(&self, peer: PeerId, address: IpAddr) {
+    pub(crate) fn abandon(&self, peer: PeerId, address: IpAddr) {
         let table = lock(&self.0);
         let all = table.connections.iter();
         all.filter(|(arriving, known)| known.peer == peer && arriving.source.ip() == address)
@@ -217,12 +227,12 @@ impl ShortCuts {
     }
 
     /// Returns whether new connections may take the short cut.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         !lock(&self.0).is_closed
     }
 
     /// Prepares for a reload. The next process could not complete the handshakes that this one has begun.
-    pub async fn settle(&self) {
+    pub(crate) async fn settle(&self) {
         lock(&self.0).is_closed = true;
         let is_unfinished = |known: &Connection| matches!(known.stage, Stage::Testing | Stage::Reserved(..));
         let deadline = Instant::now() + SETTLE_MAX;

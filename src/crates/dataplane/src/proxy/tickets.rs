@@ -28,7 +28,7 @@ pub(super) struct SeenTickets {
 
 impl SeenTickets {
     /// Records a ticket, and returns whether it is certainly new.
-    pub fn insert(&mut self, peer: PeerId, ticket: u64) -> bool {
+    pub(crate) fn insert(&mut self, peer: PeerId, ticket: u64) -> bool {
         let (id, number, all) = ((ticket >> 32) as u32, ticket as u32, self.peers.entry(peer).or_default());
         let known = all.iter().rposition(|series| series.id == id);
         let mut series = known.map_or_else(|| Series { id, ..Series::default() }, |at| all.remove(at));

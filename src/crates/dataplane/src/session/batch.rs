@@ -24,27 +24,27 @@ impl<T> Default for Batch<T> {
 }
 
 impl<T: Copy + PartialEq> Batch<T> {
-    pub fn push(&mut self, label: T, datagram: &[u8]) {
+    pub(crate) fn push(&mut self, label: T, datagram: &[u8]) {
         self.bytes.extend_from_slice(datagram);
         self.parts.push((label, datagram.len()));
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.parts.clear();
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (T, &mut [u8])> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (T, &mut [u8])> {
         let mut rest = self.bytes.as_mut_slice();
         self.parts.iter().map_while(move |&(label, length)| Some((label, rest.split_off_mut(..length)?)))
     }
 
     /// Passes each datagram to `keep`, and removes those for which it returns false.
-    pub fn retain(&mut self, mut keep: impl FnMut(T, &mut [u8]) -> bool) {
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(T, &mut [u8]) -> bool) {
         let (mut read, mut written) = (0, 0);
         self.parts.retain(|&(label, length)| {
             let place = read..read + length;
@@ -83,7 +83,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     /// Lets `write` append whole messages, unless the outbox is full.
-    pub fn push(&self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push(&self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = lock(&self.bytes);
         if bytes.len() < WAITING_MAX_BYTES {
             write(&mut bytes);
@@ -91,7 +91,7 @@ impl Outbox {
         }
     }
 
-    pub async fn write_to(&self, mut stream: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+    pub(crate) async fn write_to(&self, mut stream: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
         loop {
             self.filled.notified().await;
             let bytes = std::mem::take(&mut *lock(&self.bytes));

@@ -46,7 +46,7 @@ impl Sessions {
     }
 
     /// Sends a datagram from the main port by plain routing, outside any session. What cannot be sent counts as packet loss.
-    pub fn send_plain(&self, remote: SocketAddr, datagram: &[u8]) {
+    pub(crate) fn send_plain(&self, remote: SocketAddr, datagram: &[u8]) {
         let path = Path::Udp { uplink: None, local: None, port: LocalPort::Main, remote };
         let Some(socket) = self.sockets.get(LocalPort::Main) else { return };
         if let Err(e) = socket.send(None, Way::to(remote), path.into(), datagram, datagram.len()) {

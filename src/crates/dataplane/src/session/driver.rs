@@ -115,12 +115,12 @@ impl Driver {
     }
 
     /// Runs `work` on the peer's state machine. A caller that gives it something to send must then wake the peer's task.
-    pub fn with_peer<T>(&self, work: impl FnOnce(&mut Peer) -> T) -> T {
+    pub(crate) fn with_peer<T>(&self, work: impl FnOnce(&mut Peer) -> T) -> T {
         work(&mut lock(&self.state).peer)
     }
 
     /// Like [`Self::with_peer`], for the current session.
-    pub fn with_session<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
+    pub(crate) fn with_session<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
         self.with_peer(|peer| peer.multiplexer(peer.current()?).map(work))
     }
 
@@ -131,7 +131,7 @@ impl Driver {
         result
     }
 
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
 
@@ -148,11 +148,11 @@ impl Driver {
         self.adjust(Peer::watch);
     }
 
-    pub fn hold_ports(&self) {
+    pub(crate) fn hold_ports(&self) {
         self.adjust(Peer::hold_ports);
     }
 
-    pub fn is_trying_ports(&self) -> bool {
+    pub(crate) fn is_trying_ports(&self) -> bool {
         self.with_peer(|peer| peer.is_trying_ports(self.now()))
     }
 
@@ -182,12 +182,12 @@ impl Driver {
         result
     }
 
-    pub fn report(&self) -> Option<SessionReport> {
+    pub(crate) fn report(&self) -> Option<SessionReport> {
         self.with_peer(|peer| (peer.has_sessions() || peer.is_searching()).then(|| peer.report(self.now())))
     }
 
     /// Returns whether this host's processor has recently limited the session on a path without loss.
-    pub fn is_limited_by_processor(&self) -> bool {
+    pub(crate) fn is_limited_by_processor(&self) -> bool {
         lock(&self.state).processor.is_reached(self.now())
     }
 
@@ -196,7 +196,7 @@ impl Driver {
     }
 
     /// Returns the peer's first endpoint, or else the address at which it last responded.
-    pub fn first_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn first_address(&self) -> Option<SocketAddr> {
         let listed = lock(&self.endpoints).first().copied();
         listed.or_else(|| self.with_peer(|peer| Some(peer.remembered().first()?.remote)))
     }
@@ -210,7 +210,7 @@ impl Driver {
     }
 
     /// Waits for a session and opens a stream in it. Returns `None` if the session has too many.
-    pub async fn open(self: &Arc<Self>) -> Option<KcpStream> {
+    pub(crate) async fn open(self: &Arc<Self>) -> Option<KcpStream> {
         let opened = self.wait_for(|state, now| {
             let session = state.peer.current()?;
             Some((session, state.peer.multiplexer(session)?.open(now), state.peer.report(now).silent_for))
@@ -232,7 +232,7 @@ impl Driver {
     }
 
     /// Waits for a path and sends one probe on it. The result gives the RTT if the peer responds.
-    pub async fn echo(&self) -> oneshot::Receiver<Duration> {
+    pub(crate) async fn echo(&self) -> oneshot::Receiver<Duration> {
         let sent = self.wait_for(|state, now| {
             let (token, (result, round_trip)) = (state.peer.echo(now)?, oneshot::channel());
             state.echoes.retain(|_, result| !result.is_closed());
@@ -308,7 +308,7 @@ impl Driver {
         BUFFERS.set((out, packets));
     }
 
-    pub fn pass(self: &Arc<Self>, sessions: &Arc<Sessions>) {
+    pub(crate) fn pass(self: &Arc<Self>, sessions: &Arc<Sessions>) {
         self.receive_and_pass(sessions, std::iter::empty());
     }
 

@@ -84,13 +84,13 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub fn predecessors(&self) -> Vec<Instance> {
+    pub(crate) fn predecessors(&self) -> Vec<Instance> {
         self.predecessors.iter().map(|(instance, _)| *instance).collect()
     }
 
     /// Passes a datagram that no session here accepts to the older processes. Returns whether any other agent process is
     /// connected.
-    pub fn pass_to_predecessors(&self, arrival: Path, datagram: &[u8]) -> bool {
+    pub(crate) fn pass_to_predecessors(&self, arrival: Path, datagram: &[u8]) -> bool {
         // Only the newest process passes datagrams on, because it has a connection to each of the older ones.
         for (_, process) in self.predecessors.iter().filter(|_| self.successors.is_empty()) {
             process.push(|out| {
@@ -102,7 +102,7 @@ impl Processes {
     }
 
     /// Asks the newest process to send datagrams on this one's behalf. Returns false if no newer process is connected.
-    pub fn pass_to_successor<'a>(
+    pub(crate) fn pass_to_successor<'a>(
         &self,
         to: PeerId,
         transmit: Transmit,
@@ -122,7 +122,7 @@ impl Processes {
 
 impl Sessions {
     /// Receives and sends for a draining process, for as long as it runs. Call this before [`Self::start`].
-    pub fn serve_predecessor(self: &Arc<Self>, instance: Instance, stream: BoxStream) {
+    pub(crate) fn serve_predecessor(self: &Arc<Self>, instance: Instance, stream: BoxStream) {
         let (sessions, outbox) = (self.clone(), Arc::new(Outbox::default()));
         lock(&self.processes).predecessors.push((instance, outbox.clone()));
         self.spawn(async move {
@@ -158,7 +158,7 @@ impl Sessions {
     }
 
     /// Takes a connection from a newer process.
-    pub fn accept_successor(self: &Arc<Self>, stream: BoxStream) {
+    pub(crate) fn accept_successor(self: &Arc<Self>, stream: BoxStream) {
         if self.lifecycle.phase().is_retired() {
             let sessions = self.clone();
             self.spawn(async move { drop(sessions.serve_successor(stream).await) });
@@ -199,12 +199,12 @@ impl Sessions {
     }
 
     /// Waits for the new process to connect, and returns whether it did so in time.
-    pub async fn is_followed(&self) -> bool {
+    pub(crate) async fn is_followed(&self) -> bool {
         timeout(BEGINS_WITHIN, self.until_followed(true)).await.is_ok()
     }
 
     /// Waits until no newer process passes datagrams to this one any more.
-    pub async fn abandoned(&self) {
+    pub(crate) async fn abandoned(&self) {
         while timeout(ABANDONED_AFTER, self.until_followed(true)).await.is_ok() {
             self.until_followed(false).await;
         }
@@ -212,7 +212,7 @@ impl Sessions {
 
     /// Keeps the session with each peer open while there are TCP connections to it, from this call until the result is
     /// dropped. Only a session can show that such a connection has lost its path.
-    pub fn hold_for(&self, connections: &Connections) -> impl Future<Output = ()> {
+    pub(crate) fn hold_for(&self, connections: &Connections) -> impl Future<Output = ()> {
         let hold = |peer| Some((peer, self.existing(peer)?.hold()?));
         let mut held = connections.peers().into_keys().filter_map(hold).collect_map();
         async move {
@@ -226,12 +226,12 @@ impl Sessions {
     }
 
     /// Tells the peers to open their next streams with the new process.
-    pub fn leave(&self) {
+    pub(crate) fn leave(&self) {
         self.tell_all(|peer, _| peer.leave());
     }
 
     /// Waits until the peers have closed all sessions with this process.
-    pub async fn left(&self) {
+    pub(crate) async fn left(&self) {
         let has_sessions = || self.drivers().iter().any(|driver| driver.with_peer(|peer| peer.has_sessions()));
         until(&self.changed, || (!has_sessions()).then_some(())).await;
     }

@@ -50,22 +50,22 @@ pub(super) struct Connections {
 pub(super) struct Connection(Outbox);
 
 impl Connection {
-    pub fn send<'a>(&self, datagrams: impl Iterator<Item = &'a [u8]>) {
+    pub(crate) fn send<'a>(&self, datagrams: impl Iterator<Item = &'a [u8]>) {
         self.0.push(|out| datagrams.for_each(|datagram| put_datagram(out, datagram)));
     }
 }
 
 impl Connections {
-    pub fn new(random: u64) -> Self {
+    pub(crate) fn new(random: u64) -> Self {
         Self { open: Mutex::default(), next_accepted: AtomicU64::new(random | 1), closing: watch::Sender::default() }
     }
 
     /// Closes every connection. A session that still needs one dials again.
-    pub fn close_all(&self) {
+    pub(crate) fn close_all(&self) {
         self.closing.send_replace(());
     }
 
-    pub fn get(&self, peer: PeerId, number: u64) -> Option<Arc<Connection>> {
+    pub(crate) fn get(&self, peer: PeerId, number: u64) -> Option<Arc<Connection>> {
         lock(&self.open).get(&(peer, number)).cloned()
     }
 
@@ -78,7 +78,7 @@ impl Connections {
 
 impl Sessions {
     /// Takes over a connection on which a peer has sent [`path_header`].
-    pub fn accept_path(self: &Arc<Self>, peer: PeerId, stream: impl Stream) {
+    pub(crate) fn accept_path(self: &Arc<Self>, peer: PeerId, stream: impl Stream) {
         let number = self.connections.next_accepted.fetch_add(2, Relaxed);
         self.carry(peer, number, async { Ok(stream) });
     }

@@ -124,7 +124,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
+    pub(crate) fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
         let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port } = setup;
         let identity = Identity::new(
             config.key.x25519_secret(),
@@ -162,7 +162,7 @@ impl Sessions {
         })
     }
 
-    pub fn start(self: &Arc<Self>, callees: Callees) {
+    pub(crate) fn start(self: &Arc<Self>, callees: Callees) {
         self.callees.get_or_init(|| callees);
         self.update_peers();
         let (sessions, counted) = (self.clone(), self.clone());
@@ -180,29 +180,29 @@ impl Sessions {
         self.lifecycle.spawn_service(self.clone().keep_saved());
     }
 
-    pub fn now(&self) -> Mono {
+    pub(crate) fn now(&self) -> Mono {
         Mono::from_duration(self.start.elapsed())
     }
 
     /// Returns what is known about the paths to a peer, if a session with it is open or wanted.
-    pub fn report(&self, peer: PeerId) -> Option<SessionReport> {
+    pub(crate) fn report(&self, peer: PeerId) -> Option<SessionReport> {
         self.existing(peer)?.report()
     }
 
-    pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
+    pub(crate) fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
         self.drivers().iter().filter_map(|driver| Some((driver.id, driver.report()?))).collect_map()
     }
 
     /// Makes the session with a peer test its paths for the next second.
-    pub fn watch(&self, peer: PeerId) {
+    pub(crate) fn watch(&self, peer: PeerId) {
         self.existing(peer).inspect(|driver| driver.watch());
     }
 
-    pub fn keep(&self, peer: PeerId) {
+    pub(crate) fn keep(&self, peer: PeerId) {
         self.existing(peer).inspect(|driver| driver.adjust(|peer, now| peer.keep(now)));
     }
 
-    pub fn hold_ports(&self, peer: PeerId) {
+    pub(crate) fn hold_ports(&self, peer: PeerId) {
         self.existing(peer).inspect(|driver| driver.hold_ports());
     }
 

@@ -39,7 +39,7 @@ static SPEED_TESTS: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct SpeedTest(());
 
 impl SpeedTest {
-    pub fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         SPEED_TESTS.fetch_add(1, Relaxed);
         Self(())
     }
@@ -74,7 +74,7 @@ pub(super) struct Meters {
 }
 
 impl Meters {
-    pub fn count_sent(&mut self, uplink: Option<InterfaceId>, remote: SocketAddr, bytes: usize, size: usize) {
+    pub(crate) fn count_sent(&mut self, uplink: Option<InterfaceId>, remote: SocketAddr, bytes: usize, size: usize) {
         self.count(uplink.or(self.unnamed), OUT, remote, bytes.div_ceil(size.max(1)), bytes);
     }
 

@@ -29,14 +29,14 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { by_id: BTreeMap::new(), by_number: BTreeMap::new(), uplinks: HostUplinks::default(), rng }
     }
 }
 
 impl Sessions {
     /// Returns the driver of a trusted peer, and creates it if this module has not yet applied the snapshot that added the peer.
-    pub fn driver(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Driver>> {
+    pub(crate) fn driver(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Driver>> {
         self.existing(peer).or_else(|| {
             self.trusted(&self.forwarding.borrow(), peer)?;
             self.update_peers();
@@ -60,7 +60,7 @@ impl Sessions {
         self.peers().by_id.values().find(|driver| driver.key == key).cloned()
     }
 
-    pub fn drivers(&self) -> Vec<Arc<Driver>> {
+    pub(crate) fn drivers(&self) -> Vec<Arc<Driver>> {
         self.peers().by_id.values().cloned().collect()
     }
 
@@ -68,7 +68,7 @@ impl Sessions {
         self.drivers().iter().for_each(|driver| driver.tell(&news));
     }
 
-    pub fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
+    pub(crate) fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
         lock(&self.meters).slots =
             uplinks.uplinks.iter().map(|(interface, uplink)| (*interface, uplink.slot)).collect_map();
         let before =
@@ -108,7 +108,7 @@ impl Sessions {
     }
 
     /// Brings the drivers in line with the latest snapshot and uplinks.
-    pub fn update_peers(self: &Arc<Self>) {
+    pub(crate) fn update_peers(self: &Arc<Self>) {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let snapshot = self.forwarding.borrow().clone();
         let Peers { by_id, by_number, .. } = &mut *peers;
@@ -199,7 +199,7 @@ impl Sessions {
     }
 
     /// Tells a peer's session its addresses and relays. Does nothing in a draining process, whose control plane is gone.
-    pub fn locate(&self, id: PeerId) {
+    pub(crate) fn locate(&self, id: PeerId) {
         let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
         let port = self.forwarding.borrow().peers.get(&id).map(|path| path.data_ports.iptun);
         let (neighbour, relays) = (self.detours.neighbour_address(id).zip(port), self.detours.relays(id));

@@ -23,7 +23,7 @@ const NEXT_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Driver {
     /// Tests the MTU of a direct path again. `mark` is the fwmark of the agent's sockets.
-    pub async fn measure_mtu(&self, platform: &Platform, mark: u32) -> Option<TunnelMtu> {
+    pub(crate) async fn measure_mtu(&self, platform: &Platform, mark: u32) -> Option<TunnelMtu> {
         let remote = self.report()?.preferred()?.path.remote()?;
         self.with_session(|session| session.recheck_mtu(self.now()));
         self.wake();
@@ -53,7 +53,7 @@ impl Driver {
         });
     }
 
-    pub async fn measure_loss(&self) -> Option<TunnelLoss> {
+    pub(crate) async fn measure_loss(&self) -> Option<TunnelLoss> {
         let first = self.send_series(FIRST_PROBES).await?;
         let further = if first.lost > 0 { self.send_series(FURTHER_PROBES).await } else { None };
         Some(further.map_or(first, |more| TunnelLoss { sent: first.sent + more.sent, lost: first.lost + more.lost }))

@@ -85,14 +85,14 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    pub fn load(file: Option<&Path>, now: UnixTime) -> Self {
+    pub(crate) fn load(file: Option<&Path>, now: UnixTime) -> Self {
         let entries = file.and_then(read).unwrap_or_default();
         let loaded_at = Now(Mono::default(), now);
         Self { file: file.map(Path::to_owned), loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
     }
 
     /// Removes and returns the saved paths to a peer.
-    pub fn take(&self, peer: StaticKey) -> Vec<Remembered> {
+    pub(crate) fn take(&self, peer: StaticKey) -> Vec<Remembered> {
         let remembered = |entry: Entry| Remembered {
             slot: entry.slot,
             remote: (entry.address, entry.port).into(),

@@ -106,36 +106,36 @@ impl KcpStream {
     }
 
     /// Returns the target peer's process, if it has named itself and the session has not ended.
-    pub fn instance(&self) -> Option<Instance> {
+    pub(crate) fn instance(&self) -> Option<Instance> {
         self.view.driver.with_peer(|peer| peer.instance(self.view.session))
     }
 
     /// Returns the time since the session last received a packet.
-    pub fn silence(&self) -> Option<Duration> {
+    pub(crate) fn silence(&self) -> Option<Duration> {
         let now = self.view.driver.now();
         self.view.with_session(|session| now - session.last_heard)
     }
 
     /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session has ended.
-    pub fn is_acknowledged(&self) -> bool {
+    pub(crate) fn is_acknowledged(&self) -> bool {
         self.view.with_session(|session| session.streams.is_untouched(self.view.stream)) == Some(false)
     }
 
-    pub fn keep_off_metered_paths(&self) {
+    pub(crate) fn keep_off_metered_paths(&self) {
         self.view.with_session(|session| session.streams.avoid_metered(self.view.stream));
     }
 
-    pub fn schedule_as(&self, class: TrafficClass) {
+    pub(crate) fn schedule_as(&self, class: TrafficClass) {
         self.view.with_session(|session| session.streams.set_class(self.view.stream, class));
     }
 
     /// See [`arctic_transport::streams::Streams::set_ticket`].
-    pub fn set_ticket(&self, ticket: u64) {
+    pub(crate) fn set_ticket(&self, ticket: u64) {
         self.view.with_session(|session| session.streams.set_ticket(self.view.stream, ticket));
     }
 
     /// Returns the session's smoothed RTT, or zero if the session has ended.
-    pub fn smoothed_round_trip(&self) -> Duration {
+    pub(crate) fn smoothed_round_trip(&self) -> Duration {
         self.view.with_session(|session| session.round_trip()).unwrap_or_default()
     }
 }

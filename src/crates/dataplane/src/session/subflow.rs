@@ -61,7 +61,7 @@ pub(crate) enum SubflowStop {
 
 impl SubflowStop {
     /// Returns whether the TCP connection has let the stream down.
-    pub fn is_failure(&self) -> bool {
+    pub(crate) fn is_failure(&self) -> bool {
         !matches!(self, Self::Ended(SubflowEnd::Finished | SubflowEnd::Idle) | Self::Unwanted | Self::Closed)
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct Candidates {
 }
 
 impl Driver {
-    pub fn subflow_candidates(&self) -> Option<Candidates> {
+    pub(crate) fn subflow_candidates(&self) -> Option<Candidates> {
         self.with_peer(|peer| {
             let session = peer.current()?;
             let streams = peer.multiplexer(session)?.streams.subflow_candidates().collect();
@@ -91,13 +91,13 @@ impl Driver {
     }
 
     /// Returns `None` if the stream has ended, has a subflow already, or may not have one.
-    pub fn open_subflow(self: &Arc<Self>, session: Handle, stream: StreamId) -> Option<OpenSubflow> {
+    pub(crate) fn open_subflow(self: &Arc<Self>, session: Handle, stream: StreamId) -> Option<OpenSubflow> {
         let subflow = self.with_peer(|peer| Subflow::open(self.now(), peer.multiplexer(session)?, stream))?;
         Some(OpenSubflow { driver: self.clone(), session, stream, subflow: Some(subflow) })
     }
 
     /// Like [`Self::open_subflow`], for the stream that the peer has opened with this ticket.
-    pub fn accept_subflow(self: &Arc<Self>, ticket: u64) -> Option<OpenSubflow> {
+    pub(crate) fn accept_subflow(self: &Arc<Self>, ticket: u64) -> Option<OpenSubflow> {
         let (session, stream) = self.with_peer(|peer| {
             let session = peer.current()?;
             Some((session, peer.multiplexer(session)?.streams.find_accepted(ticket)?))
@@ -118,7 +118,7 @@ pub(crate) struct OpenSubflow {
 impl OpenSubflow {
     /// Carries the stream's data over `connection` until the subflow ends. `arrived` holds the bytes that were already read
     /// from it. `goes_on` is called periodically with the bytes since its last call, and ends the subflow by returning false.
-    pub async fn carry(
+    pub(crate) async fn carry(
         mut self,
         connection: &mut TlsStream,
         arrived: Vec<u8>,

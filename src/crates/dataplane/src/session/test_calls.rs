@@ -50,7 +50,7 @@ struct Incoming {
 }
 
 impl TestCalls {
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         Self { rng, outgoing: None, incoming: BTreeMap::new() }
     }
 
@@ -95,7 +95,7 @@ fn micros(time: Duration) -> u32 {
 
 impl Sessions {
     /// Starts a call, and waits until the peer answers. The call ends when the result is dropped.
-    pub async fn start_test_call(
+    pub(crate) async fn start_test_call(
         self: &Arc<Self>,
         peer: PeerId,
         is_direct: bool,

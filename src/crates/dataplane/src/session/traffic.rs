@@ -61,7 +61,7 @@ impl Sessions {
     // ---- streams
 
     /// Opens a stream to a peer, and waits at most `limit` for a session.
-    pub async fn open_stream(
+    pub(crate) async fn open_stream(
         self: &Arc<Self>,
         peer: PeerId,
         limit: Duration,
@@ -72,12 +72,16 @@ impl Sessions {
     }
 
     /// Opens a stream like [`Self::open_stream`], for a probe or a request to the peer's API.
-    pub async fn open_for_probe(self: &Arc<Self>, peer: PeerId, limit: Duration) -> Result<KcpStream, EchoError> {
+    pub(crate) async fn open_for_probe(
+        self: &Arc<Self>,
+        peer: PeerId,
+        limit: Duration,
+    ) -> Result<KcpStream, EchoError> {
         self.open_stream(peer, limit).await.map_err(|(_, detail)| EchoError::Silent(detail.to_owned()))
     }
 
     /// Returns the state of UDP to a peer, or `None` if no session with that peer has found a path.
-    pub fn health(self: &Arc<Self>, peer: PeerId) -> Option<UdpHealth> {
+    pub(crate) fn health(self: &Arc<Self>, peer: PeerId) -> Option<UdpHealth> {
         let driver = self.driver(peer)?;
         let report = driver.report()?;
         let (best, is_silent) = (report.paths.first()?, report.silent_for.is_some());
@@ -96,37 +100,37 @@ impl Sessions {
     }
 
     /// Returns whether either end has named uplinks, according to the session with the peer, which may still be connecting.
-    pub fn is_bonded(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_bonded(&self, peer: PeerId) -> bool {
         self.report(peer).is_some_and(|report| report.is_bonded)
     }
 
-    pub fn opens_on_demand(&self, peer: PeerId) -> bool {
+    pub(crate) fn opens_on_demand(&self, peer: PeerId) -> bool {
         self.detours.upkeep(peer) == Upkeep::OnDemand
     }
 
-    pub fn keeps_queue_short(self: &Arc<Self>, peer: PeerId) -> bool {
+    pub(crate) fn keeps_queue_short(self: &Arc<Self>, peer: PeerId) -> bool {
         self.driver(peer).and_then(|driver| driver.with_session(|session| session.keeps_queue_short())) == Some(true)
     }
 
-    pub fn is_trying_ports(self: &Arc<Self>, peer: PeerId) -> bool {
+    pub(crate) fn is_trying_ports(self: &Arc<Self>, peer: PeerId) -> bool {
         self.driver(peer).is_some_and(|driver| driver.is_trying_ports())
     }
 
-    pub fn gives_way(&self, peer: PeerId) -> bool {
+    pub(crate) fn gives_way(&self, peer: PeerId) -> bool {
         self.report(peer).is_some_and(|report| report.giving_way.is_some())
     }
 
     /// Returns how long the peer has been silent over UDP. The result is zero if the peer responds, or if no session is needed.
-    pub fn unanswered(&self, peer: PeerId) -> Duration {
+    pub(crate) fn unanswered(&self, peer: PeerId) -> Duration {
         self.report(peer).and_then(|report| report.udp_silent_for).unwrap_or_default()
     }
 
-    pub fn packet_counts(self: &Arc<Self>, peer: PeerId) -> Option<PacketCounts> {
+    pub(crate) fn packet_counts(self: &Arc<Self>, peer: PeerId) -> Option<PacketCounts> {
         self.driver(peer)?.with_session(|session| session.packet_counts())
     }
 
     /// Returns the address to which the datagrams for a peer go, which may be a relay's, and the path MTU.
-    pub fn path(&self, peer: PeerId) -> Option<(SocketAddr, u32)> {
+    pub(crate) fn path(&self, peer: PeerId) -> Option<(SocketAddr, u32)> {
         let best = |peer| self.report(peer)?.paths.first().copied();
         let own = best(peer)?;
         let first_hop = if let Path::Relayed { relay } = own.path { best(relay)? } else { own };
@@ -138,17 +142,17 @@ impl Sessions {
     // ---- IP packets
 
     /// Returns the largest IP packet size that fits the path to a peer, or `None` if `bytes` fits or that size is not known yet.
-    pub fn exceeded_mtu(self: &Arc<Self>, peer: PeerId, bytes: usize) -> Option<u16> {
+    pub(crate) fn exceeded_mtu(self: &Arc<Self>, peer: PeerId, bytes: usize) -> Option<u16> {
         let mtu = self.driver(peer)?.with_session(|session| session.datagram_mtu())?;
         (mtu.is_settled && bytes > mtu.inner.into()).then_some(mtu.inner)
     }
 
     /// Returns whether a session with the peer is established. It takes any packet that fits the TUN device.
-    pub fn is_established(self: &Arc<Self>, peer: PeerId) -> bool {
+    pub(crate) fn is_established(self: &Arc<Self>, peer: PeerId) -> bool {
         self.driver(peer).and_then(|driver| driver.with_session(|_| ())).is_some()
     }
 
-    pub fn queue_packet(
+    pub(crate) fn queue_packet(
         self: &Arc<Self>,
         unflushed: &mut Unflushed,
         now: Mono,
@@ -171,7 +175,7 @@ impl Sessions {
 
     /// Sends the queued packets. For one peer this task sends them; for several it wakes their tasks, so that they run in
     /// parallel.
-    pub fn flush(self: &Arc<Self>, unflushed: &mut Unflushed) {
+    pub(crate) fn flush(self: &Arc<Self>, unflushed: &mut Unflushed) {
         match unflushed.0.as_slice() {
             [only] => only.pass(self),
             several => several.iter().for_each(|driver| driver.wake()),
@@ -179,13 +183,13 @@ impl Sessions {
         unflushed.0.clear();
     }
 
-    pub fn take_datagram_counts(self: &Arc<Self>, peer: PeerId) -> Option<DatagramCounts> {
+    pub(crate) fn take_datagram_counts(self: &Arc<Self>, peer: PeerId) -> Option<DatagramCounts> {
         self.driver(peer)?.with_session(Multiplexer::take_datagram_counts)
     }
 
     /// Returns the peers that have been silent over UDP for `REPORTED_AFTER`, each with its first address. The second value lists
     /// those among them that still respond inside TCP.
-    pub fn silent(&self) -> (BTreeMap<PeerId, SocketAddr>, BTreeSet<PeerId>) {
+    pub(crate) fn silent(&self) -> (BTreeMap<PeerId, SocketAddr>, BTreeSet<PeerId>) {
         let (mut silent, mut over_tcp) = (BTreeMap::new(), BTreeSet::new());
         for driver in self.drivers() {
             if let Some(report) = driver.report().filter(|report| report.udp_silent_for >= Some(REPORTED_AFTER))
@@ -199,7 +203,7 @@ impl Sessions {
     }
 
     /// Measures the IP tunnel's RTT to a peer with one probe. Like an IP packet, the probe is not retransmitted if it is lost.
-    pub async fn echo_tunnel(self: &Arc<Self>, peer: PeerId, limit: Duration) -> Result<Echo, EchoError> {
+    pub(crate) async fn echo_tunnel(self: &Arc<Self>, peer: PeerId, limit: Duration) -> Result<Echo, EchoError> {
         let answered = async { self.driver(peer)?.echo().await.await.ok() };
         let silent = |why: &str| EchoError::Silent(why.to_owned());
         let round_trip = timeout(limit, answered).await.ok().flatten().ok_or_else(|| silent("no response"))?;
@@ -208,11 +212,11 @@ impl Sessions {
         Ok(Echo { round_trip, at: Some(at), mtu: Some(mtu.into()), sent: 1, lost: 0 })
     }
 
-    pub async fn tunnel_mtu(self: &Arc<Self>, peer: PeerId) -> Option<TunnelMtu> {
+    pub(crate) async fn tunnel_mtu(self: &Arc<Self>, peer: PeerId) -> Option<TunnelMtu> {
         self.driver(peer)?.measure_mtu(&self.platform, self.sockets.mark).await
     }
 
-    pub async fn tunnel_loss(self: &Arc<Self>, peer: PeerId) -> Option<TunnelLoss> {
+    pub(crate) async fn tunnel_loss(self: &Arc<Self>, peer: PeerId) -> Option<TunnelLoss> {
         self.driver(peer)?.measure_loss().await
     }
 }

@@ -67,7 +67,7 @@ impl Sockets {
     }
 
     /// Returns the socket on a port for sending. For a spare socket, this also restarts its idle timeout.
-    pub fn get(&self, port: LocalPort) -> Option<Arc<Socket>> {
+    pub(crate) fn get(&self, port: LocalPort) -> Option<Arc<Socket>> {
         if port == LocalPort::Main {
             return self.main.borrow().clone();
         }
@@ -88,7 +88,7 @@ impl Sockets {
     }
 
     /// Frees the main port.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.is_closed.send_replace(true);
         self.is_closed.closed().await;
         lock(&self.open).clear();
@@ -121,7 +121,7 @@ impl Socket {
     }
 
     /// Calls `send`, which must not block, while the socket has the given options. `None` leaves an option as it is.
-    pub fn with_options(
+    pub(crate) fn with_options(
         &self,
         may_fragment: Option<bool>,
         hop_limit: Option<u8>,
@@ -149,7 +149,7 @@ impl Socket {
 
 impl Sessions {
     /// Begins to send and receive on the main port's socket. Until then, the sessions use only their other paths.
-    pub fn listen(self: &Arc<Self>, bound: Bound) -> io::Result<()> {
+    pub(crate) fn listen(self: &Arc<Self>, bound: Bound) -> io::Result<()> {
         let (socket, reading) = self.open(LocalPort::Main, bound)?;
         self.sockets.main.send_replace(Some(socket));
         let mut is_closed = self.sockets.is_closed.subscribe();

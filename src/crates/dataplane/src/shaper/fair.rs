@@ -22,11 +22,11 @@ const FLOWS_KEPT: usize = 4096;
 
 /// Identifies a flow within the rate limiter of one direction of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FlowId(pub u64);
+pub(crate) struct FlowId(pub u64);
 
 /// Identifies a flow's waiting request for send quota, and orders it in the rate limiter's fair queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QueuePosition {
+pub(crate) struct QueuePosition {
     start: u64,
     /// The arrival order of a request for send quota, which breaks ties between equal virtual start times in fair queueing.
     number: u64,
@@ -47,7 +47,7 @@ struct Account {
     queued_bytes: u64,
 }
 
-pub struct FairQueue<T> {
+pub(crate) struct FairQueue<T> {
     bytes_per_s: u64,
     /// The token bucket's balance in billionths of a byte, so that rounding loses nothing. It is negative after more
     /// was sent than granted.
@@ -63,7 +63,7 @@ pub struct FairQueue<T> {
 
 impl<T> FairQueue<T> {
     /// Creates a rate limiter's fair queue with a full token bucket.
-    pub fn new(bytes_per_s: u64, now: Mono) -> Self {
+    pub(crate) fn new(bytes_per_s: u64, now: Mono) -> Self {
         let mut fair = Self {
             bytes_per_s,
             credit: 0,
@@ -79,7 +79,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Changes the token bucket's rate. Existing tokens or debt are kept, up to the new bucket size.
-    pub fn set_rate(&mut self, bytes_per_s: u64, now: Mono) {
+    pub(crate) fn set_rate(&mut self, bytes_per_s: u64, now: Mono) {
         self.fill(now);
         self.bytes_per_s = bytes_per_s;
         self.credit = self.credit.min(self.burst());
@@ -87,23 +87,23 @@ impl<T> FairQueue<T> {
 
     /// Returns the number of bytes of send quota that a flow should request at once, which is about 2 ms of traffic at
     /// the bandwidth limit.
-    pub fn quantum_bytes(&self) -> u64 {
+    pub(crate) fn quantum_bytes(&self) -> u64 {
         per(self.bytes_per_s, QUANTUM).clamp(QUANTUM_MIN_BYTES, QUANTUM_MAX_BYTES)
     }
 
     /// Returns the total size in bytes of the packets that are queued by the bandwidth limit.
-    pub fn queued_bytes(&self) -> u64 {
+    pub(crate) fn queued_bytes(&self) -> u64 {
         self.queued_bytes
     }
 
     /// Queues a stream's request for send quota, which stays until it is served or withdrawn. A flow has one such
     /// request at a time.
-    pub fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> QueuePosition {
+    pub(crate) fn ask(&mut self, flow: FlowId, bytes: u64, what: T) -> QueuePosition {
         self.insert(Demand { flow, bytes, is_queued: false, what })
     }
 
     /// Queues a packet. A flow may have many packets queued, and they may be dropped.
-    pub fn queue(&mut self, flow: FlowId, bytes: u64, what: T) {
+    pub(crate) fn queue(&mut self, flow: FlowId, bytes: u64, what: T) {
         self.insert(Demand { flow, bytes, is_queued: true, what });
     }
 
@@ -126,7 +126,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes and returns the next request for send quota, if the token bucket allows it.
-    pub fn serve(&mut self, now: Mono) -> Option<T> {
+    pub(crate) fn serve(&mut self, now: Mono) -> Option<T> {
         self.fill(now);
         if self.credit <= 0 {
             return None;
@@ -139,7 +139,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the time until the token bucket allows the next request for send quota, or `None` if no request is waiting.
-    pub fn wait(&self) -> Option<Duration> {
+    pub(crate) fn wait(&self) -> Option<Duration> {
         self.waiting.first_key_value()?;
         // Serving needs a positive balance.
         let missing = (1 - self.credit).max(0) as u128;
@@ -148,12 +148,12 @@ impl<T> FairQueue<T> {
     }
 
     /// Cancels the waiting request for send quota of a flow that has ended.
-    pub fn withdraw(&mut self, place: QueuePosition) -> Option<T> {
+    pub(crate) fn withdraw(&mut self, place: QueuePosition) -> Option<T> {
         self.remove(place).map(|demand| demand.what)
     }
 
     /// Drops and returns the newest packet of the flow that has the most bytes queued.
-    pub fn drop_from_longest_queue(&mut self) -> Option<T> {
+    pub(crate) fn drop_from_longest_queue(&mut self) -> Option<T> {
         let greediest = *self.flows.iter().max_by_key(|(_, account)| account.queued_bytes)?.0;
         let place = *self.waiting.iter().rev().find(|(_, demand)| demand.is_queued && demand.flow == greediest)?.0;
         let demand = self.remove(place)?;
@@ -165,25 +165,25 @@ impl<T> FairQueue<T> {
 
     /// Charges the token bucket for bytes that a flow sent without requesting quota. The debt delays that flow and all
     /// others that share the bucket.
-    pub fn charge(&mut self, flow: FlowId, bytes: u64) {
+    pub(crate) fn charge(&mut self, flow: FlowId, bytes: u64) {
         let account = self.flows.entry(flow).or_default();
         account.end = account.end.max(self.time) + bytes;
         self.credit -= i128::from(bytes) * NS_PER_S as i128;
     }
 
     /// Returns to the token bucket the send quota that a flow was granted but did not use.
-    pub fn give_back(&mut self, bytes: u64) {
+    pub(crate) fn give_back(&mut self, bytes: u64) {
         self.credit = (self.credit + i128::from(bytes) * NS_PER_S as i128).min(self.burst());
     }
 
     /// Removes and returns all waiting requests for send quota, in order. This is used when the bandwidth limit is removed.
-    pub fn drain(&mut self) -> Vec<T> {
+    pub(crate) fn drain(&mut self) -> Vec<T> {
         self.flows.clear();
         self.queued_bytes = 0;
         std::mem::take(&mut self.waiting).into_values().map(|demand| demand.what).collect()
     }
 
-    pub fn forget(&mut self, flow: FlowId) {
+    pub(crate) fn forget(&mut self, flow: FlowId) {
         self.flows.remove(&flow);
     }
 

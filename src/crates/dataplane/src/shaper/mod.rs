@@ -37,11 +37,11 @@ pub(crate) struct RateLimiters {
 
 impl RateLimiters {
     /// Creates the send quota of a new stream, in the direction of the target peer.
-    pub fn quota_to_target(&self) -> SendQuota {
+    pub(crate) fn quota_to_target(&self) -> SendQuota {
         SendQuota::new(self.to_target.clone(), Some(self.driven.clone()))
     }
 
-    pub fn quota_to_source(&self) -> SendQuota {
+    pub(crate) fn quota_to_source(&self) -> SendQuota {
         SendQuota::new(self.to_source.clone(), Some(self.driven.clone()))
     }
 }
@@ -55,12 +55,12 @@ pub(crate) struct Shaper {
 }
 
 impl Shaper {
-    pub fn new(local: PeerId, forwarding: Snapshots, lifecycle: Lifecycle) -> Self {
+    pub(crate) fn new(local: PeerId, forwarding: Snapshots, lifecycle: Lifecycle) -> Self {
         Self { local, forwarding, lifecycle, limiters: Mutex::default() }
     }
 
     /// Returns the two rate limiters of a service, and creates them if necessary.
-    pub fn limiters(&self, service: ServiceId) -> RateLimiters {
+    pub(crate) fn limiters(&self, service: ServiceId) -> RateLimiters {
         let mut all = self.all();
         if self.lifecycle.phase().is_retired() && !all.contains_key(&service) {
             return self.open(service);
@@ -70,12 +70,12 @@ impl Shaper {
 
     /// Drops the shaper's own references to all rate limiters during a reload, so that each limiter's task ends with
     /// the last flow that uses it.
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         self.all().clear();
     }
 
     /// Releases the rate limiters of removed services.
-    pub fn prune(&self, forwarding: &Forwarding) {
+    pub(crate) fn prune(&self, forwarding: &Forwarding) {
         self.all().retain(|id, _| forwarding.services.contains_key(id));
     }
 

@@ -101,7 +101,7 @@ impl RateLimiter {
         }
     }
 
-    pub fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.bytes_per_s.load(Relaxed) > 0
     }
 
@@ -145,7 +145,7 @@ impl RateLimiter {
 
     /// Queues a packet, and calls `release` when the service's bandwidth limit allows it. Returns false if the queue
     /// was full, so that this packet or another was dropped.
-    pub fn pass(&self, flow: FlowId, bytes: usize, release: impl FnOnce() + Send + 'static) -> bool {
+    pub(crate) fn pass(&self, flow: FlowId, bytes: usize, release: impl FnOnce() + Send + 'static) -> bool {
         let limit = (self.bytes_per_s.load(Relaxed) / WAITING_PER_S).max(WAITING_MIN_BYTES);
         let mut fair = self.fair();
         fair.queue(flow, bytes as u64, Grant::Packet(Box::new(release)));
@@ -183,13 +183,13 @@ impl SendQuota {
     }
 
     /// Returns the bandwidth limit for all flows in this direction together, in bytes per second, or 0 for no limit.
-    pub fn rate(&self) -> u64 {
+    pub(crate) fn rate(&self) -> u64 {
         self.limiter.bytes_per_s.load(Relaxed)
     }
 
     /// Waits until the service's bandwidth limit lets the stream send, and returns how many bytes it may send now,
     /// which is at least one.
-    pub fn poll_quota(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
+    pub(crate) fn poll_quota(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         if !self.limiter.is_limited() {
             self.asked = None;
             return Poll::Ready(usize::MAX);
@@ -219,7 +219,7 @@ impl SendQuota {
 
     /// Deducts sent bytes from the stream's quota under the bandwidth limit. Bytes beyond the quota are charged as
     /// debt, which delays later sends.
-    pub fn consume(&mut self, bytes: usize) {
+    pub(crate) fn consume(&mut self, bytes: usize) {
         if !self.limiter.is_limited() {
             return;
         }

@@ -140,13 +140,13 @@ fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: In
 }
 
 impl FlowTable {
-    pub fn on(platform: Platform) -> Self {
+    pub(crate) fn on(platform: Platform) -> Self {
         Self { platform: AssertUnwindSafe(platform), ..Self::default() }
     }
 
     /// Lists a flow as open until the returned guard is dropped. If `connection_of` is set, the flow also counts as a
     /// connection of that service.
-    pub fn open(
+    pub(crate) fn open(
         self: &Arc<Self>,
         ends: FlowEnds,
         connection_of: Option<Arc<ServiceCounters>>,
@@ -174,7 +174,7 @@ impl FlowTable {
         OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None }
     }
 
-    pub fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
+    pub(crate) fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
         let now = self.platform.unix();
         let mut listed = self.lock();
         let begun = listed.begin(ends, now);
@@ -182,7 +182,7 @@ impl FlowTable {
         keep(&mut listed.refused, Past(flow.number, flow));
     }
 
-    pub fn account(&self, account: Account, bytes: [u64; 2]) {
+    pub(crate) fn account(&self, account: Account, bytes: [u64; 2]) {
         lock(&self.accounts).add(account, bytes);
     }
 
@@ -198,18 +198,18 @@ impl FlowTable {
     }
 
     /// Returns the bytes for the usage records that flows have carried since the last call, including flows that are still open.
-    pub fn take_accounts(&self) -> Accounts {
+    pub(crate) fn take_accounts(&self) -> Accounts {
         self.lock().open.values().for_each(|entry| self.settle(entry));
         std::mem::take(&mut *lock(&self.accounts))
     }
 
     /// Samples the byte counters of all open flows, from which their rates are computed.
-    pub fn sample(&self, now: Instant) {
+    pub(crate) fn sample(&self, now: Instant) {
         self.lock().open.values().for_each(|entry| entry.meter.sample(now));
     }
 
     /// Returns what the wanted TCP flows wait for, or have waited for.
-    pub fn observe(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool, now: Instant) -> Vec<ObservedFlow> {
+    pub(crate) fn observe(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool, now: Instant) -> Vec<ObservedFlow> {
         let listed = self.lock();
         let open = listed.open.values().filter(|entry| is_wanted(&entry.flow.ends));
         let ended = listed.observed.iter().filter(|(_, flow)| is_wanted(&flow.ends));
@@ -217,7 +217,7 @@ impl FlowTable {
         open.filter_map(|entry| entry.observe(now)).chain(ended).collect()
     }
 
-    pub fn read(&self, filter: &FlowFilter, now: Instant) -> Flows {
+    pub(crate) fn read(&self, filter: &FlowFilter, now: Instant) -> Flows {
         let is_of = |ends: &FlowEnds| filter.service.is_none_or(|service| service == ends.service);
         let wants = |state| !filter.busiest && filter.state.is_none_or(|wanted| wanted == state);
         let listed = self.lock();
@@ -263,23 +263,23 @@ pub(crate) struct Supervision(Arc<Entry>);
 
 impl Supervision {
     /// Call this before the flow is dropped.
-    pub fn blame_firewall(&self) {
+    pub(crate) fn blame_firewall(&self) {
         *lock(&self.0.reason) = REFUSED_BY_FIREWALL;
     }
 }
 
 impl OpenFlow {
-    pub fn supervision(&self) -> Supervision {
+    pub(crate) fn supervision(&self) -> Supervision {
         Supervision(self.entry.clone())
     }
 
     /// Makes a TCP flow's bytes count in the usage records, as traffic with `peer`.
-    pub fn with_peer(self, peer: PeerId) -> Self {
+    pub(crate) fn with_peer(self, peer: PeerId) -> Self {
         *lock(&self.entry.accounted) = Some((peer, [0; 2]));
         self
     }
 
-    pub fn count(&self, to_target: bool, bytes: usize) {
+    pub(crate) fn count(&self, to_target: bool, bytes: usize) {
         let bytes = bytes as u64;
         self.entry.meter.count(to_target, bytes);
         if let Some(service) = &self.connection_of {
@@ -292,31 +292,31 @@ impl OpenFlow {
 
     /// Adds to a flow's byte counts the bytes that were sent before it entered the flow table. The service's counters
     /// already include those bytes.
-    pub fn has_sent(&self, bytes: usize) {
+    pub(crate) fn has_sent(&self, bytes: usize) {
         self.entry.meter.count(true, bytes as u64);
     }
 
     /// Returns the time since the flow was opened, by which its waits are recorded.
-    pub fn age(&self, now: Instant) -> Mono {
+    pub(crate) fn age(&self, now: Instant) -> Mono {
         self.entry.age(now)
     }
 
     /// Begins to record what a TCP flow waits for.
-    pub fn record_waits(&self, local: End, progress: Progress, check: Check) {
+    pub(crate) fn record_waits(&self, local: End, progress: Progress, check: Check) {
         let has_request = self.entry.meter.totals() != [0, 0];
         let recorder = WaitRecorder::new(local, has_request, progress, check);
         *lock(&self.entry.waits) = Some(Box::new(recorder));
     }
 
     /// See [`WaitRecorder::handle_poll`].
-    pub fn handle_poll(&self, began: Instant, ended: Instant, progress: Progress) {
+    pub(crate) fn handle_poll(&self, began: Instant, ended: Instant, progress: Progress) {
         if let Some(recorder) = &mut *lock(&self.entry.waits) {
             recorder.handle_poll(self.age(began), self.age(ended), progress);
         }
     }
 
     /// See [`WaitRecorder::handle_check`].
-    pub fn handle_check(&self, now: Instant, check: Check) {
+    pub(crate) fn handle_check(&self, now: Instant, check: Check) {
         let shortage = || lock(&self.table.load).shortage(now, self.entry.ends().carrier);
         self.count_waits(|recorder| recorder.handle_check(self.age(now), check, shortage));
     }
@@ -329,16 +329,16 @@ impl OpenFlow {
         }
     }
 
-    pub fn set_carrier(&self, carrier: FlowCarrier) {
+    pub(crate) fn set_carrier(&self, carrier: FlowCarrier) {
         *lock(&self.entry.carrier) = carrier;
     }
 
-    pub fn explain(&self, explanation: &'static str) {
+    pub(crate) fn explain(&self, explanation: &'static str) {
         *lock(&self.entry.explanation) = Some(explanation);
     }
 
     /// Sets the reason for the flow's end, which the flow table records when the flow is dropped.
-    pub fn ends(&mut self, reason: &'static str) {
+    pub(crate) fn ends(&mut self, reason: &'static str) {
         *lock(&self.entry.reason) = reason;
     }
 }

@@ -42,7 +42,7 @@ struct Sample {
 }
 
 impl Load {
-    pub fn shortage(&mut self, now: Instant, carrier: FlowCarrier) -> Option<Shortage> {
+    pub(crate) fn shortage(&mut self, now: Instant, carrier: FlowCarrier) -> Option<Shortage> {
         if self.latest.as_ref().is_none_or(|latest| now - latest.at >= INTERVAL) {
             let sample =
                 Sample { at: now, busy: mean_busy_time(), quotas: cpu_quota::periods(), run_delays: RunDelays::read() };

@@ -45,21 +45,21 @@ impl Meter {
         Self { to_target: AtomicU64::new(0), to_source: AtomicU64::new(0), samples: Mutex::new([begun; 2]) }
     }
 
-    pub fn count(&self, to_target: bool, bytes: u64) {
+    pub(crate) fn count(&self, to_target: bool, bytes: u64) {
         if to_target { &self.to_target } else { &self.to_source }.fetch_add(bytes, Relaxed);
     }
 
-    pub fn totals(&self) -> [u64; 2] {
+    pub(crate) fn totals(&self) -> [u64; 2] {
         [self.to_target.load(Relaxed), self.to_source.load(Relaxed)]
     }
 
-    pub fn sample(&self, now: Instant) {
+    pub(crate) fn sample(&self, now: Instant) {
         let sample = self.now(now);
         let mut samples = lock(&self.samples);
         *samples = [samples[1], sample];
     }
 
-    pub fn read(&self, now: Instant) -> Carried {
+    pub(crate) fn read(&self, now: Instant) -> Carried {
         let now = self.now(now);
         let [since, _] = *lock(&self.samples);
         let seconds = (now.at - since.at).max(RATE_OVER_MIN).as_secs_f64();

@@ -15,4 +15,4 @@ pub use counters::Counters;
 pub(crate) use flows::{FlowTable, OpenFlow};
 pub(crate) use meter::Meter;
 pub use refusal::Refusal;
-pub use service::ServiceCounters;
+pub(crate) use service::ServiceCounters;

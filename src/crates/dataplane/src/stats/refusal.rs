@@ -84,7 +84,7 @@ pub(super) struct Refusals(Mutex<BTreeMap<Refusal, (u64, Instant)>>);
 
 impl Refusals {
     /// Counts a refusal, and returns whether it should be logged.
-    pub fn add(&self, refusal: Refusal, now: Instant) -> bool {
+    pub(crate) fn add(&self, refusal: Refusal, now: Instant) -> bool {
         let mut refusals = lock(&self.0);
         let (count, logged) = refusals.entry(refusal).or_insert((0, now));
         *count += 1;
@@ -97,7 +97,7 @@ impl Refusals {
 
     /// Returns refusal counts by metric label: the counts of IP tunnel drops if `of_tunnel` is set, and otherwise those
     /// of all other refusals.
-    pub fn counts(&self, of_tunnel: bool) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn counts(&self, of_tunnel: bool) -> BTreeMap<&'static str, u64> {
         let refusals = lock(&self.0);
         let wanted = refusals.iter().filter(|(refusal, _)| matches!(refusal, Refusal::Tunnel(_)) == of_tunnel);
         wanted.map(|(refusal, (count, _))| (refusal.label(), *count)).collect_map()

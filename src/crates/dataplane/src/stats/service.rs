@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// The traffic counters of one service on the local peer, which is the service's source peer, primary target or
 /// fallback target. Byte counts cover only the payload.
 #[derive(Default)]
-pub struct ServiceCounters {
+pub(crate) struct ServiceCounters {
     pub(crate) meter: Meter,
     pub(crate) opened: AtomicU64,
     pub(crate) attempted: AtomicU64,

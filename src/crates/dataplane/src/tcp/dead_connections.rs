@@ -72,7 +72,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub fn new(mark: u32, usage: Arc<UsageMeter>) -> Self {
+    pub(crate) fn new(mark: u32, usage: Arc<UsageMeter>) -> Self {
         Self { mark, usage, added: Mutex::default(), watched: Mutex::default(), sessions: OnceLock::new() }
     }
 
@@ -81,7 +81,7 @@ impl Connections {
     }
 
     /// Begins to check a connection, and to count it as traffic with the peer.
-    pub fn watch(&self, stream: &mut TlsStream, peer: PeerId, origin: Origin) {
+    pub(crate) fn watch(&self, stream: &mut TlsStream, peer: PeerId, origin: Origin) {
         let tcp = stream.tcp().clone();
         // This fails only if the connection has failed, which the next read reports.
         let (Ok(local), Ok(remote)) = (tcp.local_addr(), tcp.peer_addr()) else { return };
@@ -104,7 +104,7 @@ impl Connections {
     }
 
     /// Returns the peers that have connections, each with whether one of those has stalled.
-    pub fn peers(&self) -> BTreeMap<PeerId, bool> {
+    pub(crate) fn peers(&self) -> BTreeMap<PeerId, bool> {
         let mut peers = BTreeMap::new();
         for connection in lock(&self.watched).iter().chain(&*lock(&self.added)) {
             let Some(tcp) = connection.tcp.upgrade() else { continue };
@@ -113,7 +113,7 @@ impl Connections {
         peers
     }
 
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let mut watched = lock(&self.watched);

@@ -31,27 +31,27 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    pub fn head(bytes: usize) -> [u8; HEAD_BYTES] {
+    pub(crate) fn head(bytes: usize) -> [u8; HEAD_BYTES] {
         debug_assert!((1..=FRAME_MAX_BYTES).contains(&bytes));
         (bytes as u16).to_be_bytes()
     }
 
     /// Returns whether the peer has cleanly ended its direction of the stream.
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.ended
     }
 
     /// Returns whether the peer will send nothing more for the current stream.
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.saw_final_frame
     }
 
     /// Returns whether bytes of the next stream have already arrived.
-    pub fn is_ahead(&self) -> bool {
+    pub(crate) fn is_ahead(&self) -> bool {
         !self.ahead.is_empty()
     }
 
-    pub fn next_stream(&mut self) {
+    pub(crate) fn next_stream(&mut self) {
         self.is_owed = !self.saw_final_frame;
         self.ended = false;
         self.saw_final_frame = false;
@@ -59,7 +59,7 @@ impl Frames {
 
     /// Writes to `out` the current stream's data that was received together with the end of the previous stream.
     /// Returns the number of bytes written.
-    pub fn take_ahead(&mut self, out: &mut [u8]) -> usize {
+    pub(crate) fn take_ahead(&mut self, out: &mut [u8]) -> usize {
         if self.is_over() {
             return 0;
         }
@@ -70,7 +70,7 @@ impl Frames {
 
     /// Removes the framing in place, so that the current stream's data is at the start of `arrived`. Returns the length
     /// of that data.
-    pub fn strip(&mut self, arrived: &mut [u8]) -> usize {
+    pub(crate) fn strip(&mut self, arrived: &mut [u8]) -> usize {
         let (mut at, mut kept) = (0, 0);
         while !self.is_over() && at < arrived.len() {
             if self.left > 0 {

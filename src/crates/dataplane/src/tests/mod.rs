@@ -108,22 +108,22 @@ impl Peer {
         let id = PeerId::mint(UnixTime::from_ms(u64::from(seed)), &mut Rng::from_seed([seed; 32]));
         Self { id, key: SigningKey::from_seed([seed; 32]), snapshot: watch::Sender::default(), engine: None }
     }
-    pub fn engine(&self) -> &Engine {
+    pub(crate) fn engine(&self) -> &Engine {
         self.engine.as_ref().unwrap()
     }
-    pub fn identity(&self) -> tls::Identity {
+    pub(crate) fn identity(&self) -> tls::Identity {
         tls::Identity::new(&self.key, self.snapshot.subscribe()).unwrap()
     }
-    pub fn start(&mut self, port: u16) {
+    pub(crate) fn start(&mut self, port: u16) {
         self.start_timed(port, no_timeouts());
     }
-    pub fn start_timed(&mut self, port: u16, timing: Timing) {
+    pub(crate) fn start_timed(&mut self, port: u16, timing: Timing) {
         self.start_at(DataPorts { tproxy: port, iptun: 0, ..DataPorts::default() }, timing);
     }
-    pub fn start_at(&mut self, ports: DataPorts, timing: Timing) {
+    pub(crate) fn start_at(&mut self, ports: DataPorts, timing: Timing) {
         self.start_after(Predecessors::default(), ports, timing);
     }
-    pub fn setup(&self, ports: DataPorts) -> EngineSetup {
+    pub(crate) fn setup(&self, ports: DataPorts) -> EngineSetup {
         EngineSetup {
             local: self.id,
             key: self.key.clone(),
@@ -140,11 +140,11 @@ impl Peer {
             retired: Arc::new(Vec::new),
         }
     }
-    pub fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
+    pub(crate) fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
         let config = self.setup(ports);
         self.engine = Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired).unwrap());
     }
-    pub fn path(&self) -> PeerPath {
+    pub(crate) fn path(&self) -> PeerPath {
         let tproxy = self.engine.as_ref().map_or(1, Engine::stream_port);
         let iptun = self.engine.as_ref().map_or(1, Engine::session_port);
         PeerPath {
@@ -165,7 +165,7 @@ pub(super) struct Pair {
 
 impl Pair {
     /// Starts both engines without publishing any snapshot.
-    pub fn unpublished() -> Self {
+    pub(crate) fn unpublished() -> Self {
         let (mut a, mut b) = (Peer::new(1), Peer::new(2));
         a.start(0);
         b.start(0);
@@ -188,16 +188,16 @@ impl Pair {
     }
 
     /// Returns the source peer's TLS configuration for connecting to the target peer.
-    pub fn client_tls(&self) -> rustls::ClientConfig {
+    pub(crate) fn client_tls(&self) -> rustls::ClientConfig {
         self.a.identity().client(self.b.key.public()).unwrap()
     }
 
-    pub fn server_tls(&self) -> Arc<rustls::ServerConfig> {
+    pub(crate) fn server_tls(&self) -> Arc<rustls::ServerConfig> {
         self.b.engine().exit.tls.clone()
     }
 
     /// Starts both engines and publishes a `tcp` service to both.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let pair = Self::unpublished();
         pair.publish_a(|_| {});
         pair.publish_b(|_| {});
@@ -205,7 +205,7 @@ impl Pair {
     }
 
     /// Starts both engines and publishes a service with the given transport to both.
-    pub fn over(transport: Transport) -> Self {
+    pub(crate) fn over(transport: Transport) -> Self {
         let mut pair = Self::unpublished();
         pair.forwarded.transport = transport;
         pair.publish_a(|_| {});
@@ -214,7 +214,7 @@ impl Pair {
     }
 
     /// Returns the tests' default forwarding snapshot, modified by `change`.
-    pub fn snapshot(&self, change: impl FnOnce(&mut Forwarding)) -> Arc<Forwarding> {
+    pub(crate) fn snapshot(&self, change: impl FnOnce(&mut Forwarding)) -> Arc<Forwarding> {
         let routes = self.forwarded.routes.iter().zip(1..).map(|((source_cidr, dest_cidr), id)| Route {
             id,
             source_cidr: *source_cidr,
@@ -249,15 +249,15 @@ impl Pair {
         change(&mut forwarding);
         Arc::new(forwarding)
     }
-    pub fn publish_a(&self, change: impl FnOnce(&mut Forwarding)) {
+    pub(crate) fn publish_a(&self, change: impl FnOnce(&mut Forwarding)) {
         self.a.snapshot.send_replace(self.snapshot(change));
     }
-    pub fn publish_b(&self, change: impl FnOnce(&mut Forwarding)) {
+    pub(crate) fn publish_b(&self, change: impl FnOnce(&mut Forwarding)) {
         self.b.snapshot.send_replace(self.snapshot(change));
     }
 
     /// Returns a client connection that engine `a` treats as captured on its way to `dest`.
-    pub async fn connect(&self, dest: SocketAddr) -> TcpStream {
+    pub(crate) async fn connect(&self, dest: SocketAddr) -> TcpStream {
         let entry = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(entry.local_addr().unwrap()).await.unwrap();
         let (captured, source) = entry.accept().await.unwrap();
@@ -266,25 +266,25 @@ impl Pair {
     }
 
     /// Opens a flow to a new server, and returns the client's and the server's socket.
-    pub async fn flow(&self) -> (TcpStream, TcpStream) {
+    pub(crate) async fn flow(&self) -> (TcpStream, TcpStream) {
         let server = Server::new().await;
         let client = self.connect(server.dest()).await;
         (client, server.accept().await)
     }
 
     /// Returns the connection pool that the test's source peer `a` keeps for its target peer `b`.
-    pub fn pool(&self) -> Arc<Target> {
+    pub(crate) fn pool(&self) -> Arc<Target> {
         self.a.engine().source.pools.existing(self.b.id).unwrap()
     }
 
-    pub async fn warmed(&self) {
+    pub(crate) async fn warmed(&self) {
         eventually("the pool is warm", || self.a.engine().is_warm(self.b.id)).await;
     }
 
-    pub fn refused_a(&self, refusal: Refusal) -> u64 {
+    pub(crate) fn refused_a(&self, refusal: Refusal) -> u64 {
         refused(self.a.engine(), self.service, refusal)
     }
-    pub fn refused_b(&self, refusal: Refusal) -> u64 {
+    pub(crate) fn refused_b(&self, refusal: Refusal) -> u64 {
         refused(self.b.engine(), self.service, refusal)
     }
 }
@@ -297,18 +297,18 @@ fn refused(engine: &Engine, service: ServiceId, refusal: Refusal) -> u64 {
 pub(super) struct Server(TcpListener);
 
 impl Server {
-    pub async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
     }
-    pub async fn new_v6() -> Option<Self> {
+    pub(crate) async fn new_v6() -> Option<Self> {
         TcpListener::bind("[::1]:0").await.ok().map(Self)
     }
-    pub fn dest(&self) -> SocketAddr {
+    pub(crate) fn dest(&self) -> SocketAddr {
         let addr = self.0.local_addr().unwrap();
         let host = if addr.is_ipv4() { "198.18.0.9" } else { "2001:2::9" };
         SocketAddr::new(host.parse::<IpAddr>().unwrap(), addr.port())
     }
-    pub async fn accept(&self) -> TcpStream {
+    pub(crate) async fn accept(&self) -> TcpStream {
         soon("the target peer connects to the server", self.0.accept()).await.unwrap().0
     }
 }

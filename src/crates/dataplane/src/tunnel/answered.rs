@@ -19,14 +19,14 @@ struct Flow {
 pub(super) struct AnsweredFlows(BTreeSet<Flow>);
 
 impl AnsweredFlows {
-    pub fn note_response(&mut self, packet: &[u8], header: &Header) {
+    pub(crate) fn note_response(&mut self, packet: &[u8], header: &Header) {
         if let Some(ports) = ports_of(packet, header).filter(|_| self.0.len() < FLOWS_MAX) {
             let ports = ports.rotate_left(u16::BITS);
             self.0.insert(Flow { ports, protocol: header.protocol, alias: header.dest, server: header.source });
         }
     }
 
-    pub fn covers_request(&self, packet: &[u8], header: &Header) -> bool {
+    pub(crate) fn covers_request(&self, packet: &[u8], header: &Header) -> bool {
         let flow = |ports| Flow { ports, protocol: header.protocol, alias: header.source, server: header.dest };
         ports_of(packet, header).is_some_and(|ports| self.0.contains(&flow(ports)))
     }

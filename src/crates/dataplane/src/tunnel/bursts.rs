@@ -26,16 +26,16 @@ pub(super) struct Bursts {
 }
 
 impl Bursts {
-    pub fn new(findings: Findings, mark: u32) -> Self {
+    pub(crate) fn new(findings: Findings, mark: u32) -> Self {
         Self { findings, mark, previous: None, joinable: 0, seconds: 0, leader: None, heavy_sender: None }
     }
 
-    pub fn begin_batch(&mut self) {
+    pub(crate) fn begin_batch(&mut self) {
         self.previous = None;
     }
 
     /// Records a UDP datagram that had a frame of the device to itself.
-    pub fn note(&mut self, &Header { source, dest, len, .. }: &Header) {
+    pub(crate) fn note(&mut self, &Header { source, dest, len, .. }: &Header) {
         if self.previous.replace((source, dest, len)) != self.previous {
             return;
         }
@@ -47,7 +47,7 @@ impl Bursts {
         };
     }
 
-    pub fn handle_second(&mut self) {
+    pub(crate) fn handle_second(&mut self) {
         self.seconds = (self.seconds + 1) % PERIOD_SECONDS;
         if self.seconds != 0 {
             return;

@@ -38,7 +38,7 @@ pub(super) fn ends_of(
 }
 
 impl Exchanges {
-    pub fn count(&mut self, table: &Arc<FlowTable>, passed: &Passed) {
+    pub(crate) fn count(&mut self, table: &Arc<FlowTable>, passed: &Passed) {
         let Some(ends) = passed.flow.map(|flow| ends_of(flow, passed.service, passed.peer)) else { return };
         let key = (ends.protocol, ends.client, ends.destination);
         let known = self.open.get_mut(&key);
@@ -56,7 +56,7 @@ impl Exchanges {
     }
 
     /// Ends the flows that have been idle for too long. Call this once per second.
-    pub fn expire_idle(&mut self) {
+    pub(crate) fn expire_idle(&mut self) {
         self.open.retain(|_, exchange| {
             exchange.idle_seconds += 1;
             let goes_on = exchange.idle_seconds <= IDLE_SECONDS_MAX;

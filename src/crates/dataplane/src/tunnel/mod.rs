@@ -112,7 +112,7 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     /// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.
-    pub fn start(
+    pub(crate) fn start(
         host: Arc<Host>,
         sessions: Arc<Sessions>,
         shaper: Arc<Shaper>,
@@ -130,7 +130,7 @@ impl Tunnel {
     }
 
     /// Writes the packets of a peer to the device, if the gate lets them pass.
-    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
+    pub(crate) fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
         let Some(device) = &*self.device.read().unwrap_or_else(PoisonError::into_inner) else { return };
         self.with_output(device, |out| {
             let mut packets = lock(&self.packets);

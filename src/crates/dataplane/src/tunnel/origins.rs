@@ -16,11 +16,11 @@ pub(super) struct HostOrigins {
 }
 
 impl HostOrigins {
-    pub fn new(platform: Platform) -> Self {
+    pub(crate) fn new(platform: Platform) -> Self {
         Self { platform, addresses: None, conntrack: MarkReader::default() }
     }
 
-    pub fn forget_addresses(&mut self) {
+    pub(crate) fn forget_addresses(&mut self) {
         self.addresses = None;
     }
 }

@@ -90,7 +90,7 @@ pub(super) struct QueuedPacket {
 }
 
 impl Packets {
-    pub fn new(
+    pub(crate) fn new(
         host: Arc<Host>,
         sessions: Arc<Sessions>,
         shaper: Arc<Shaper>,
@@ -119,18 +119,18 @@ impl Packets {
         }
     }
 
-    pub fn follow(&mut self, snapshot: Arc<Forwarding>) {
+    pub(crate) fn follow(&mut self, snapshot: Arc<Forwarding>) {
         self.services.retain(|id, _| snapshot.services.contains_key(id));
         self.sent_last.retain(|peer, id| snapshot.peers.contains_key(peer) && snapshot.services.contains_key(id));
         self.gate.follow(snapshot);
         Tables(&mut self.gate).resume(self.sessions.now());
     }
 
-    pub fn tables(&mut self) -> Tables<'_> {
+    pub(crate) fn tables(&mut self) -> Tables<'_> {
         Tables(&mut self.gate)
     }
 
-    pub fn handle_second(&mut self) {
+    pub(crate) fn handle_second(&mut self) {
         self.exchanges.expire_idle();
         self.announced.clear();
         self.answered = AnsweredFlows::default();
@@ -144,11 +144,11 @@ impl Packets {
     }
 
     /// Returns whether a TCP segment from the device is to cross the tunnel as a packet.
-    pub fn carries_segment(&mut self, now: Mono, packet: &[u8], header: &Header) -> bool {
+    pub(crate) fn carries_segment(&mut self, now: Mono, packet: &[u8], header: &Header) -> bool {
         is_carried_as_packet(&mut self.gate, packet, header, now, &mut self.origins)
     }
 
-    pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
+    pub(crate) fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
         // A reset may come from the firewall itself.
         if self.is_judged(header.dest) && !is_reset(packet, &header) {
             self.answered.note_response(packet, &header);
@@ -161,7 +161,7 @@ impl Packets {
         }
     }
 
-    pub fn take_from_peer(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], received: Received) {
+    pub(crate) fn take_from_peer(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], received: Received) {
         if !self.gate.snapshot().ip_tunnel {
             return self.refuse(TunnelRefusal::UnknownService, None);
         }
@@ -221,7 +221,7 @@ impl Packets {
         }
     }
 
-    pub fn hand_on(&mut self, out: &mut Output<'_>, QueuedPacket { mut packet, header, passed }: QueuedPacket) {
+    pub(crate) fn hand_on(&mut self, out: &mut Output<'_>, QueuedPacket { mut packet, header, passed }: QueuedPacket) {
         match passed.to_target {
             true => self.hand_to_peer(out, &mut packet, &header, &passed),
             false => self.hand_to_device(out, &packet, &header, &passed),
@@ -348,7 +348,7 @@ impl Packets {
     }
 
     /// Adds the packets in `uncounted` to the traffic statistics. Call this after each batch.
-    pub fn count(&mut self) {
+    pub(crate) fn count(&mut self) {
         if let Some((packets, sum)) = self.uncounted.take() {
             self.exchanges.count(&self.counters.flows, &sum);
             let counters = self.counters_of(sum.service);
@@ -371,7 +371,7 @@ impl Packets {
         self.refuse(reason, Some((passed.service, passed.peer)));
     }
 
-    pub fn refuse(&self, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
+    pub(crate) fn refuse(&self, reason: TunnelRefusal, service: Option<(ServiceId, PeerId)>) {
         let refusal = Refusal::Tunnel(reason);
         match service {
             Some((service, peer)) => self.counters.refuse_service(service, peer, refusal, format_args!("IP tunnel")),

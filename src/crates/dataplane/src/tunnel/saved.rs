@@ -61,14 +61,14 @@ impl SavedFlow {
 }
 
 impl Saved {
-    pub fn new(aliases: Vec<(u16, Owner)>, flows: &[Inherited], entries: &[Entry], now: UnixTime) -> Self {
+    pub(crate) fn new(aliases: Vec<(u16, Owner)>, flows: &[Inherited], entries: &[Entry], now: UnixTime) -> Self {
         let entries = entries.iter().filter(|entry| alias_of(entry).is_some()).map(|entry| entry.id).collect();
         let flows = flows.iter().filter_map(SavedFlow::new).take(FLOWS_MAX).collect();
         Self { saved_at_ms: now.as_ms(), aliases, entries, flows }
     }
 
     /// Reads the file and removes it, because it is out of date as soon as this process assigns an alias.
-    pub fn take(file: &Path) -> io::Result<Self> {
+    pub(crate) fn take(file: &Path) -> io::Result<Self> {
         let text = match fs::read(file) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             read => read?,
@@ -78,13 +78,13 @@ impl Saved {
     }
 
     /// Writes the file without a rename or a sync. A truncated file does not parse, and a power loss ends all flows anyway.
-    pub fn write(&self, file: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, file: &Path) -> io::Result<()> {
         fs::write(file, serde_json::to_vec(self)?)
     }
 
     /// Returns the saved aliases, except those with a conntrack entry that the file does not list. Such an entry means that an
     /// agent has run in between without saving the file, and may have given the alias to another client.
-    pub fn aliases(&self, entries: &[Entry]) -> Vec<(u16, Owner)> {
+    pub(crate) fn aliases(&self, entries: &[Entry]) -> Vec<(u16, Owner)> {
         let unknown = entries.iter().filter(|entry| !self.entries.contains(&entry.id));
         let reused: BTreeSet<_> = unknown.filter_map(alias_of).collect();
         self.aliases.iter().filter(|(number, _)| !reused.contains(number)).copied().collect()
@@ -92,7 +92,7 @@ impl Saved {
 
     /// Returns the saved flows and those of the `entries`. The file decides who began a flow, because after a restart
     /// conntrack may have seen the server first.
-    pub fn flows(&self, entries: &[Entry], now: UnixTime) -> Vec<Inherited> {
+    pub(crate) fn flows(&self, entries: &[Entry], now: UnixTime) -> Vec<Inherited> {
         let age = Duration::from_millis(now.as_ms().abs_diff(self.saved_at_ms));
         let (mut flows, mut known) = (vec![], BTreeSet::new());
         for flow in self.flows.iter().filter(|_| age < FLOWS_LIFETIME) {

@@ -40,7 +40,7 @@ pub(crate) struct Tracking {
 }
 
 impl Tracking {
-    pub fn new(config: &EngineSetup, sessions: Arc<Sessions>) -> Self {
+    pub(crate) fn new(config: &EngineSetup, sessions: Arc<Sessions>) -> Self {
         let file = config.known_paths.as_ref().map(|paths| paths.with_file_name(FILE_NAME));
         // The agent's own mark has all bits of Arctic's fwmark mask set, so it can serve as that mask.
         Self { sessions, file, mask: MarkMask::new(config.own_mark), findings: config.findings.clone(), failure: None }

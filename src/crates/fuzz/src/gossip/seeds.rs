@@ -17,7 +17,7 @@ use arctic_core::{
 use serde_json::json;
 use std::sync::Arc;
 
-pub fn all() -> Vec<Vec<u8>> {
+pub(crate) fn all() -> Vec<Vec<u8>> {
     let step = |record: &Record| (RECORD, serde_json::to_vec(record).unwrap());
     let mut seeds: Vec<_> = records().iter().map(|records| steps::join(records.iter().map(step))).collect();
     seeds.push(exchange());

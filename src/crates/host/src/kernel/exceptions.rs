@@ -201,7 +201,7 @@ pub(super) struct Routes<'a> {
 }
 
 impl Routes<'_> {
-    pub fn compile<'a>(
+    pub(crate) fn compile<'a>(
         &self,
         prefix: &str,
         captures: impl IntoIterator<Item = &'a Capture>,

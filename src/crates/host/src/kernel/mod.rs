@@ -52,7 +52,7 @@ pub use mark::MarkMask;
 pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, RefusedRules, SamplePacket, Taken};
 pub use policy::{
     POLICY_LAST_RESORT, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting,
-    PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
+    PolicyRule, TABLE_CAPTURE, place_before,
 };
 pub use program::{
     Action, Base, Chain, ChainKind, Covers, Elements, FlowKey, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,

@@ -51,7 +51,7 @@ impl ForeignRule {
     /// Returns whether this policy rule of another program could divert a packet that Arctic has marked. Only two kinds
     /// of rule cannot: a rule that looks up the `local` table, and a rule that requires all of Arctic's fwmark bits to
     /// be zero.
-    pub fn may_take(&self, mask: MarkMask) -> bool {
+    pub(crate) fn may_take(&self, mask: MarkMask) -> bool {
         let (value, compared) = self.mark;
         let wants_none = !self.inverted && compared & mask.bits() == mask.bits() && value & mask.bits() == 0;
         self.table != Some(TABLE_LOCAL) && !wants_none

@@ -26,7 +26,7 @@ pub(super) struct OwnNetworks<'a> {
 impl OwnNetworks<'_> {
     /// Compiles routes into nftables rules like `captures::compile`, and adds the chains that exempt the host's local
     /// networks from wider routes.
-    pub fn compile<'a>(
+    pub(crate) fn compile<'a>(
         &self,
         prefix: &str,
         captures: impl IntoIterator<Item = &'a Capture>,

@@ -23,7 +23,7 @@ pub const POLICY_PROTOCOL: u8 = 97;
 pub const TABLE_CAPTURE: u32 = 610;
 /// The routing table that sends every packet into the IP tunnel's TUN device. While that device does not exist, the
 /// table is empty and the kernel continues with the next policy rule.
-pub const TABLE_TUNNEL_DEVICE: u32 = 611;
+pub(crate) const TABLE_TUNNEL_DEVICE: u32 = 611;
 
 /// The match and the action of a policy rule. No packet matches two of Arctic's rules before the main table, so those
 /// share one priority.

@@ -7,15 +7,15 @@ use crate::netlink::{NLM_F_ACK, Netlink, attribute};
 use arctic_core::model::Doubt;
 use arctic_host::kernel::{KernelError, Label, MarkMask};
 
-pub const PROXIED: [u8; 16] = Label::ShortCut.bitmap();
-pub const REOPENED: [u8; 16] = Label::ShortCutEnded.bitmap();
+pub(crate) const PROXIED: [u8; 16] = Label::ShortCut.bitmap();
+pub(crate) const REOPENED: [u8; 16] = Label::ShortCutEnded.bitmap();
 const BOTH_LABELS: [u8; 16] = (u128::from_le_bytes(PROXIED) | u128::from_le_bytes(REOPENED)).to_le_bytes();
 const HELPER: u16 = 5;
 const LABELS_MASK: u16 = 23;
 const SYNPROXY: u16 = 24;
 
 /// Returns what conntrack does to a connection besides tracking it. `arriving` has the ends of its packets from the other server.
-pub fn find_doubt(netlink: &Netlink, arriving: Tuple) -> Result<Option<Doubt>, KernelError> {
+pub(crate) fn find_doubt(netlink: &Netlink, arriving: Tuple) -> Result<Option<Doubt>, KernelError> {
     let found = netlink.list(GET, NLM_F_ACK, "reading a tracked connection", |w| {
         select_tcp(w, TUPLE_ORIGINAL, arriving.source, arriving.dest);
     })?;
@@ -30,7 +30,12 @@ pub fn find_doubt(netlink: &Netlink, arriving: Tuple) -> Result<Option<Doubt>, K
     })
 }
 
-pub fn set_proxied(netlink: &Netlink, mask: MarkMask, arriving: Tuple, is_proxied: bool) -> Result<(), KernelError> {
+pub(crate) fn set_proxied(
+    netlink: &Netlink,
+    mask: MarkMask,
+    arriving: Tuple,
+    is_proxied: bool,
+) -> Result<(), KernelError> {
     netlink.change(CHANGE, 0, "labelling a tracked connection".to_owned(), |w| {
         select_tcp(w, TUPLE_ORIGINAL, arriving.source, arriving.dest);
         w.bytes(LABELS, &if is_proxied { PROXIED } else { [0; 16] });

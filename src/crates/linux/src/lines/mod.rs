@@ -4,6 +4,6 @@ mod netifd;
 mod programs;
 mod tunnels;
 
-pub use netifd::interfaces as logical_interfaces;
-pub use programs::Programs;
-pub use tunnels::outer_packets;
+pub(crate) use netifd::interfaces as logical_interfaces;
+pub(crate) use programs::Programs;
+pub(crate) use tunnels::outer_packets;

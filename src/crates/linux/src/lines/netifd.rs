@@ -27,7 +27,7 @@ const DATA: u8 = 7;
 const HEADER_BYTES: usize = 8;
 const WORD_BYTES: usize = 4;
 
-pub fn interfaces() -> io::Result<Vec<LogicalInterface>> {
+pub(crate) fn interfaces() -> io::Result<Vec<LogicalInterface>> {
     let mut bus = match UnixStream::connect(SOCKET) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(vec![]),
         connected => connected?,

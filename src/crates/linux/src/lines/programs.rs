@@ -20,7 +20,7 @@ const ICMP_PROTOCOLS: [u8; 2] = [1, 58];
 
 /// What is known about the programs of each device, by its name.
 #[derive(Default)]
-pub struct Programs(BTreeMap<String, Served>);
+pub(crate) struct Programs(BTreeMap<String, Served>);
 
 struct Served {
     processes: Vec<Process>,
@@ -50,7 +50,7 @@ impl Process {
 impl Programs {
     /// Returns the packets that the programs of these devices send. A program still counts after it has removed its device or its
     /// route, because it must then reach its server to restore them.
-    pub fn outer_packets(&mut self, devices: &[String]) -> Vec<OuterPackets> {
+    pub(crate) fn outer_packets(&mut self, devices: &[String]) -> Vec<OuterPackets> {
         self.0.retain(|name, served| {
             served.processes.retain(Process::is_running);
             !served.processes.is_empty() || (devices.contains(name) && served.is_hidden)

@@ -72,7 +72,7 @@ impl Encapsulation {
 }
 
 /// Returns the outer packets that the kernel knows of, and the names of the lines that a program serves through a TUN device.
-pub fn outer_packets(table: &MainTable) -> Result<(BTreeSet<OuterPackets>, Vec<String>), KernelError> {
+pub(crate) fn outer_packets(table: &MainTable) -> Result<(BTreeSet<OuterPackets>, Vec<String>), KernelError> {
     let [with_v4, with_v6] = Family::BOTH.map(|family| table.lines(family));
     let netlink = Netlink::open(NETLINK_ROUTE).map_err(|e| failed(READING, &e))?;
     let (mut found, mut served) = (BTreeSet::new(), vec![]);

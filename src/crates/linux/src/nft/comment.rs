@@ -6,7 +6,7 @@ const USERDATA_COMMENT: u8 = 0;
 const COMMENT_MAX_BYTES: usize = 128;
 
 /// Encodes a comment as the user data of an nftables rule or set element.
-pub fn comment(text: &str) -> Vec<u8> {
+pub(crate) fn comment(text: &str) -> Vec<u8> {
     let mut text: Vec<u8> = text.bytes().take(COMMENT_MAX_BYTES).collect();
     text.push(0);
     let len = u8::try_from(text.len()).expect("the comment was truncated");

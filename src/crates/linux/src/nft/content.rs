@@ -25,14 +25,14 @@ const EXPIRING: [&str; 7] = [
 
 /// Computes the hash (fingerprint) that `read` will return once the given nftables tables have been written to the
 /// kernel.
-pub fn expected(tables: &[Table]) -> Fingerprint {
+pub(crate) fn expected(tables: &[Table]) -> Fingerprint {
     let mut batch = Batch::new();
     tables.iter().for_each(|table| add_table(&mut batch, table));
     fingerprint(&messages(&batch.writer.bytes).collect::<Vec<_>>())
 }
 
 /// Returns the hash (fingerprint) of Arctic's two nftables tables in the kernel, or `None` if neither exists.
-pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
+pub(crate) fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     let mut listed = vec![];
     for table in [TABLE_TCP, TABLE_TUNNEL] {
         listed.extend(list_table(netlink, table)?);
@@ -149,7 +149,7 @@ pub(super) fn dump(
 }
 
 /// Returns whether a netlink notification is about one of Arctic's nftables tables. Elements that expire do not count.
-pub fn concerns_us(message: &Message) -> bool {
+pub(crate) fn concerns_us(message: &Message) -> bool {
     let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
     let is_renewal = [NEWSETELEM, DELSETELEM].contains(&(message.kind & 0xff)) && is_expiring(message);
     message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours) && !is_renewal
@@ -157,7 +157,7 @@ pub fn concerns_us(message: &Message) -> bool {
 
 /// Returns whether a netlink notification is about a table, chain or rule of another program. Set elements do not count, because
 /// a resolver or a block list may change them all the time.
-pub fn changes_foreign_rules(message: &Message) -> bool {
+pub(crate) fn changes_foreign_rules(message: &Message) -> bool {
     let is_foreign = field(message, 1).is_some_and(|table| !is_own_table(&text(table)));
     message.kind >> 8 == SUBSYSTEM && message.kind & 0xff <= DELRULE && is_foreign
 }
@@ -168,7 +168,7 @@ pub(super) fn is_own_table(name: &str) -> bool {
         || super::counters::TRACE_TABLES.contains(&name)
 }
 
-pub fn is_deletion_of_our_table(message: &Message) -> bool {
+pub(crate) fn is_deletion_of_our_table(message: &Message) -> bool {
     message.kind == (SUBSYSTEM << 8) | DELTABLE && concerns_us(message)
 }
 

@@ -31,7 +31,7 @@ const COUNTER_PACKETS: u16 = 2;
 
 static IN_USE: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-pub fn read_counters(netlink: &Netlink, table: &str) -> Result<Counts, KernelError> {
+pub(crate) fn read_counters(netlink: &Netlink, table: &str) -> Result<Counts, KernelError> {
     let listed = dump(netlink, GETOBJ, FAMILY_INET, |w| {
         w.string(1, table);
         w.be32(3, OBJECT_COUNTER);
@@ -44,13 +44,13 @@ pub fn read_counters(netlink: &Netlink, table: &str) -> Result<Counts, KernelErr
 }
 
 /// A table that exists until this value is dropped.
-pub struct TraceTable {
+pub(crate) struct TraceTable {
     netlink: Netlink,
     name: &'static str,
 }
 
 impl TraceTable {
-    pub fn create(table: Table) -> Result<Self, KernelError> {
+    pub(crate) fn create(table: Table) -> Result<Self, KernelError> {
         let attempted = "adding a table that counts the probe";
         let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(attempted, &e))?;
         let name = TRACE_TABLES.into_iter().find(|name| lock(&IN_USE).insert(name));
@@ -71,7 +71,7 @@ impl TraceTable {
         Ok(created)
     }
 
-    pub fn read(&self) -> Result<Counts, KernelError> {
+    pub(crate) fn read(&self) -> Result<Counts, KernelError> {
         read_counters(&self.netlink, self.name)
     }
 }

@@ -38,7 +38,7 @@ const RTN_MULTICAST: u32 = 5;
 const USERDATA_HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
 
 #[derive(Default)]
-pub struct SetShape {
+pub(crate) struct SetShape {
     key_type: u32,
     key_bytes: u32,
     flags: u32,
@@ -64,18 +64,18 @@ impl SetShape {
         Self { key_type: (end << 12) | end, key_bytes: 2 * (bytes + 4), flags, timeout_ms, ..Self::default() }
     }
 
-    pub fn of_addresses(family: Family) -> Self {
+    pub(crate) fn of_addresses(family: Family) -> Self {
         let (key_type, key_bytes) = address_type(family);
         Self { key_type, key_bytes, ..Self::default() }
     }
 
     /// Returns the shape of a set of addresses that expire unless a rule renews them.
-    pub fn of_leases(family: Family, timeout: Duration) -> Self {
+    pub(crate) fn of_leases(family: Family, timeout: Duration) -> Self {
         let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, timeout.as_millis() as u64);
         Self { flags, timeout_ms, ..Self::of_addresses(family) }
     }
 
-    pub fn of_pairs(family: Family) -> Self {
+    pub(crate) fn of_pairs(family: Family) -> Self {
         let (address, bytes) = address_type(family);
         Self { key_type: (address << 6) | address, key_bytes: 2 * bytes, ..Self::default() }
     }
@@ -91,7 +91,7 @@ impl SetShape {
         Self { key_type, key_bytes, flags: SET_TIMEOUT | SET_DYNAMIC, timeout_ms, ..Self::default() }
     }
 
-    pub fn of(elements: &Elements) -> Self {
+    pub(crate) fn of(elements: &Elements) -> Self {
         let plain = |key_type, key_bytes| Self { key_type, key_bytes, ..Self::default() };
         let socket = |address| (((address << 6) | TYPE_INET_PROTOCOL) << 6) | TYPE_INET_SERVICE;
         match elements {
@@ -136,7 +136,7 @@ impl SetShape {
     }
 
     /// Writes the attributes of the netlink message that creates an nftables set.
-    pub fn write(&self, w: &mut Writer, table: &str, name: &str, id: u32) {
+    pub(crate) fn write(&self, w: &mut Writer, table: &str, name: &str, id: u32) {
         w.string(1, table);
         w.string(2, name);
         w.be32(3, self.flags);
@@ -180,7 +180,7 @@ fn has_intervals(jumps: &[Jump]) -> bool {
 
 /// One element of a set or map, in the kernel's encoding.
 #[derive(Default)]
-pub struct Element {
+pub(crate) struct Element {
     key: Vec<u8>,
     /// The end of an nftables set element's key range, if the key concatenates several ranges.
     key_end: Vec<u8>,
@@ -193,7 +193,7 @@ pub struct Element {
 
 impl Element {
     /// Returns the elements of a set in the order in which they are sent to the kernel.
-    pub fn all_of(elements: &Elements) -> Vec<Self> {
+    pub(crate) fn all_of(elements: &Elements) -> Vec<Self> {
         let keys = |keys: Vec<Vec<u8>>| keys.into_iter().map(|key| Self { key, ..Self::default() }).collect();
         match elements {
             Elements::Liveness => keys(vec![vec![NFPROTO_IPV4], vec![NFPROTO_IPV6]]),
@@ -255,7 +255,7 @@ impl Element {
         }
     }
 
-    pub fn write(&self, w: &mut Writer) {
+    pub(crate) fn write(&self, w: &mut Writer) {
         w.nested(1, |w| w.bytes(1, &self.key));
         if !self.chain.is_empty() {
             w.nested(2, |w| chain_verdict(w, NFT_JUMP, &self.chain));

@@ -25,7 +25,7 @@ use arctic_host::{
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
-pub const TABLE: &str = "arctic_inline";
+pub(crate) const TABLE: &str = "arctic_inline";
 /// Follows conntrack, and precedes the chains in which other programs read marks.
 const AFTER_CONNTRACK: i32 = -199;
 /// Follows all NAT, and all chains in which other programs set marks.
@@ -51,7 +51,7 @@ const fn names(family: Family) -> SetNames {
 }
 
 /// Replaces the table. The new one begins with a full lease, because only a living agent writes it.
-pub fn write(netlink: &Netlink, plan: &WirePlan, mask: MarkMask) -> Result<(), KernelError> {
+pub(crate) fn write(netlink: &Netlink, plan: &WirePlan, mask: MarkMask) -> Result<(), KernelError> {
     let mut table = Draft { batch: Batch::new(), plan, mask, sets: 0 };
     remove_table(&mut table.batch, TABLE);
     table.batch.add(NEWTABLE, NLM_F_CREATE, TABLE, |w| w.string(1, TABLE));
@@ -71,11 +71,11 @@ pub fn write(netlink: &Netlink, plan: &WirePlan, mask: MarkMask) -> Result<(), K
     table.batch.commit(netlink, "replacing table arctic_inline")
 }
 
-pub fn exists(netlink: &Netlink) -> Result<bool, KernelError> {
+pub(crate) fn exists(netlink: &Netlink) -> Result<bool, KernelError> {
     has_chain(netlink, TABLE, "postrouting")
 }
 
-pub fn remove(netlink: &Netlink) -> Result<(), KernelError> {
+pub(crate) fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     let mut batch = Batch::new();
     batch.add(NEWTABLE, NLM_F_CREATE, TABLE, |w| w.string(1, TABLE));
     batch.add(DELTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
@@ -83,7 +83,7 @@ pub fn remove(netlink: &Netlink) -> Result<(), KernelError> {
 }
 
 /// Returns the remote addresses whose packets the present table takes.
-pub fn read_taken(netlink: &Netlink) -> Result<BTreeSet<IpAddr>, KernelError> {
+pub(crate) fn read_taken(netlink: &Netlink) -> Result<BTreeSet<IpAddr>, KernelError> {
     let mut found = BTreeSet::new();
     for family in Family::BOTH {
         let listed = dump(netlink, GETSETELEM, FAMILY_INET, |w| {
@@ -97,7 +97,7 @@ pub fn read_taken(netlink: &Netlink) -> Result<BTreeSet<IpAddr>, KernelError> {
     Ok(found)
 }
 
-pub fn is_about_table(message: &Message) -> bool {
+pub(crate) fn is_about_table(message: &Message) -> bool {
     message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(|name| text(name) == TABLE)
 }
 

@@ -17,9 +17,9 @@ use std::{
     sync::Once,
 };
 
-pub const RENEWING: &str = "renewing the agent's liveness element in nftables";
+pub(crate) const RENEWING: &str = "renewing the agent's liveness element in nftables";
 
-pub struct Liveness {
+pub(crate) struct Liveness {
     socket: Socket,
     netlink: Netlink,
     tables: Tables,
@@ -35,13 +35,13 @@ enum Tables {
 }
 
 impl Liveness {
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking().cloexec(), None)?;
         Ok(Self { socket, netlink: Netlink::open(NETLINK_NETFILTER)?, tables: Tables::Inherited, warning: Once::new() })
     }
 
     /// Notes which tables this process has written, or that it has removed them.
-    pub fn follow(&mut self, written: Option<&[Table; 2]>) {
+    pub(crate) fn follow(&mut self, written: Option<&[Table; 2]>) {
         let has_elements = |table: &Table| table.sets.iter().any(|set| set.name == sets::LIVENESS);
         self.tables = match written {
             None => Tables::Inherited,
@@ -55,7 +55,7 @@ impl Liveness {
         }
     }
 
-    pub fn renew(&self) -> Result<(), KernelError> {
+    pub(crate) fn renew(&self) -> Result<(), KernelError> {
         match self.tables {
             Tables::WithElements => self.send_datagram().or_else(|e| {
                 self.warning.call_once(|| {

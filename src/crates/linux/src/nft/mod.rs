@@ -11,21 +11,22 @@ mod expression;
 mod firewall_check;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod inline;
+pub(crate) mod inline;
 mod liveness;
 mod rewrite;
 mod support;
 mod written;
 
-pub use content::{changes_foreign_rules, concerns_us, expected, is_deletion_of_our_table};
-pub use counters::{TraceTable, read_counters};
-pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
-pub use liveness::{Liveness, RENEWING};
-pub use support::{
-    can_count, check_handing_over, delivery_support, has_connection_labels, has_flowtable, has_tftp_helper, lacks,
-    try_tables,
-};
-pub use written::Written;
+pub(crate) use content::expected;
+pub(crate) use content::{changes_foreign_rules, concerns_us, is_deletion_of_our_table};
+pub(crate) use counters::TraceTable;
+pub(crate) use counters::read_counters;
+pub(crate) use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
+pub(crate) use liveness::Liveness;
+pub(crate) use liveness::RENEWING;
+pub(crate) use support::{can_count, has_flowtable, has_tftp_helper, lacks};
+pub(crate) use support::{check_handing_over, delivery_support, has_connection_labels, try_tables};
+pub(crate) use written::Written;
 
 use super::failed;
 use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netlink, Writer};
@@ -38,7 +39,7 @@ use element::{Element, SetShape};
 use expression::expressions;
 use std::collections::BTreeSet;
 
-pub const NFNLGRP_NFTABLES: u32 = 7;
+pub(crate) const NFNLGRP_NFTABLES: u32 = 7;
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
@@ -131,7 +132,7 @@ impl Batch {
 }
 
 /// Returns whether one of Arctic's tables has this chain. The kernel responds without waiting for a transaction.
-pub fn has_chain(netlink: &Netlink, table: &str, chain: &str) -> Result<bool, KernelError> {
+pub(crate) fn has_chain(netlink: &Netlink, table: &str, chain: &str) -> Result<bool, KernelError> {
     let found = netlink.list((SUBSYSTEM << 8) | GETCHAIN, NLM_F_ACK, "looking for a chain", |w| {
         w.raw(&[FAMILY_INET, 0, 0, 0]);
         w.string(1, table);

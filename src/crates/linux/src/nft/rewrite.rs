@@ -14,7 +14,7 @@ use crate::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, Netlink, m
 use arctic_host::kernel::{Fingerprint, KernelError, TABLE_TCP, Table, sets};
 use std::collections::BTreeMap;
 
-pub fn rewrite(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
+pub(crate) fn rewrite(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
     rewrite_in_place(netlink, tables).or_else(|e| {
         // Another program has added something that cannot be deleted by itself, or has changed a table since it was listed.
         tracing::debug!("creating the nftables tables again, because they cannot be rewritten in place: {e}");

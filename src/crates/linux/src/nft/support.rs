@@ -16,7 +16,7 @@ pub(super) const TABLE: &str = "arctic_probe";
 
 /// Returns the nftables expressions that Arctic needs and the kernel does not support, even after trying to load their
 /// modules.
-pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
+pub(crate) fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
     let mut lacking = BTreeSet::new();
     if !supports(netlink, &Expression::ALL)? {
         for expression in Expression::ALL {
@@ -46,12 +46,12 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
     accepts(netlink, rules.collect())
 }
 
-pub fn has_tftp_helper(netlink: &Netlink) -> bool {
+pub(crate) fn has_tftp_helper(netlink: &Netlink) -> bool {
     matches!(accepts(netlink, vec![Rule::new([], Action::FollowTftp, "")]), Ok(true))
 }
 
 /// Lets the kernel validate tables, without installing them.
-pub fn try_tables(netlink: &Netlink, tables: [Table; 2]) -> Result<Result<(), RefusedRules>, KernelError> {
+pub(crate) fn try_tables(netlink: &Netlink, tables: [Table; 2]) -> Result<Result<(), RefusedRules>, KernelError> {
     for table in tables.map(|table| Table { name: TABLE, ..table }) {
         let mut batch = Batch::new();
         add_table(&mut batch, &table);
@@ -91,14 +91,14 @@ fn is_unknown(netlink: &Netlink, expression: &str) -> bool {
     batch.send(netlink, "trying an expression").is_err_and(|e| e.is_missing())
 }
 
-pub fn has_connection_labels(netlink: &Netlink) -> Result<bool, KernelError> {
+pub(crate) fn has_connection_labels(netlink: &Netlink) -> Result<bool, KernelError> {
     match accepts(netlink, vec![Rule::new([Match::Label(Label::Carried)], Action::Label(Label::Carried), "")]) {
         Err(e) if e.errno == Some(libc::EOPNOTSUPP) => Ok(false),
         known => known,
     }
 }
 
-pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelError> {
+pub(crate) fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelError> {
     let has = |action| match accepts(netlink, vec![Rule::new([], action, "")]) {
         Err(e) if e.is_forbidden() => Ok(false),
         known => known,
@@ -110,17 +110,17 @@ pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelErro
 }
 
 /// Fails if no rule can pass SYN-ACKs to the proxy. The kernel only validates the rule, so this commits no transaction.
-pub fn check_handing_over(netlink: &Netlink) -> Result<(), KernelError> {
+pub(crate) fn check_handing_over(netlink: &Netlink) -> Result<(), KernelError> {
     let rules = vec![Rule::new([Match::TransparentSocket], Action::HandOver { group: ANSWERS_GROUP }, "")];
     trial_of(rules).send(netlink, "checking whether nftables can pass SYN-ACKs to the proxy")
 }
 
-pub fn can_count(netlink: &Netlink) -> Result<bool, KernelError> {
+pub(crate) fn can_count(netlink: &Netlink) -> Result<bool, KernelError> {
     accepts(netlink, vec![Rule::new([], Action::Count("probe".to_owned()), "")])
 }
 
 /// Returns whether any table has a flowtable.
-pub fn has_flowtable(netlink: &Netlink) -> Result<bool, KernelError> {
+pub(crate) fn has_flowtable(netlink: &Netlink) -> Result<bool, KernelError> {
     /// The subsystem of nftables, and `NFT_MSG_GETFLOWTABLE`.
     const GET_FLOWTABLE: u16 = (10 << 8) | 23;
     let all_families = [0; 4];

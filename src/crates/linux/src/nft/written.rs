@@ -8,7 +8,7 @@ use crate::netlink::Netlink;
 use arctic_host::kernel::{Fingerprint, KernelError, Match, Table};
 
 #[derive(Default)]
-pub struct Written {
+pub(crate) struct Written {
     /// The nftables tables that the agent last wrote. It is `None` before the first write and after their removal.
     tables: Option<[Table; 2]>,
     /// The value of the kernel's nftables commit counter at which Arctic's tables were last known to be unmodified.
@@ -19,7 +19,7 @@ pub struct Written {
 }
 
 impl Written {
-    pub fn replace(&mut self, netlink: &Netlink, tables: [Table; 2]) -> Result<(), KernelError> {
+    pub(crate) fn replace(&mut self, netlink: &Netlink, tables: [Table; 2]) -> Result<(), KernelError> {
         let before = generation(netlink)?;
         rewrite(netlink, &tables)?;
         if self.tables.as_ref() != Some(&tables) {
@@ -32,27 +32,27 @@ impl Written {
     }
 
     /// Restores Arctic's nftables tables as they were last written, and returns whether that succeeded.
-    pub fn put_back(&self, netlink: &Netlink) -> bool {
+    pub(crate) fn put_back(&self, netlink: &Netlink) -> bool {
         self.tables.as_ref().is_some_and(|tables| rewrite(netlink, tables).is_ok())
     }
 
     /// Returns whether a rule reads conntrack's counters. The kernel turns those on whenever such a rule is written.
-    pub fn needs_accounting(&self) -> bool {
+    pub(crate) fn needs_accounting(&self) -> bool {
         let rules = self.tables.iter().flatten().flat_map(|table| &table.chains).flat_map(|chain| &chain.rules);
         rules.flat_map(|rule| &rule.matches).any(|condition| matches!(condition, Match::OriginalPackets(_)))
     }
 
-    pub fn tables(&self) -> Option<&[Table; 2]> {
+    pub(crate) fn tables(&self) -> Option<&[Table; 2]> {
         self.tables.as_ref()
     }
 
-    pub fn remove(&mut self, netlink: &Netlink) -> Result<(), KernelError> {
+    pub(crate) fn remove(&mut self, netlink: &Netlink) -> Result<(), KernelError> {
         *self = Self::default();
         super::remove(netlink)
     }
 
     /// Returns the hash (fingerprint) of Arctic's two nftables tables in the kernel, or `None` if neither exists.
-    pub fn read(&mut self, netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
+    pub(crate) fn read(&mut self, netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
         let before = generation(netlink)?;
         let is_ours = self.tables.is_some() && self.generation == before;
         if is_ours && self.reads_as.is_some() {

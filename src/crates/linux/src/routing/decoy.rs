@@ -13,9 +13,9 @@ use arctic_host::kernel::{Family, KernelError};
 use rtnetlink::{LinkUnspec, packet_core::DefaultNla, packet_route::link::LinkAttribute};
 use std::sync::Once;
 
-pub const NAME: &str = "arctic-rpf";
+pub(crate) const NAME: &str = "arctic-rpf";
 /// The interface group by which the policy rules recognize the decoy.
-pub const GROUP: u32 = 613;
+pub(crate) const GROUP: u32 = 613;
 
 /// These numbers come from `linux/if_link.h` and `linux/ip.h`. The libc crate lacks them.
 const IFLA_INET_CONF: u16 = 1;
@@ -25,7 +25,7 @@ const IPV6_FIB_NEEDS_CARRIER: [u32; 2] = [7, 1];
 
 /// Makes real packets of one family pass over the decoy's routes, and returns whether they do. If not, such a route would open
 /// the lock, and must not exist.
-pub fn hide_from_packets(rtnl: &Rtnl, index: u32, family: Family) -> bool {
+pub(crate) fn hide_from_packets(rtnl: &Rtnl, index: u32, family: Family) -> bool {
     let hidden = match family {
         Family::V4 => hide_from_ipv4(rtnl, index),
         Family::V6 if sysctl::read(&format!("net/ipv6/conf/{NAME}/disable_ipv6")) != Ok(0) => return false,
@@ -62,7 +62,7 @@ fn hide_from_ipv4(rtnl: &Rtnl, index: u32) -> Result<(), KernelError> {
 }
 
 /// Returns whether the IPv6 checks of nftables miss the decoy on this kernel.
-pub fn is_missed_by_ipv6_checks() -> bool {
+pub(crate) fn is_missed_by_ipv6_checks() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
     numbers.ge(IPV6_FIB_NEEDS_CARRIER)

@@ -32,7 +32,7 @@ const PUBLIC_ROUTES_MAX: u64 = 10_000;
 const ROUTES_PER_SECOND: u64 = 3_000;
 
 #[derive(Default)]
-pub struct Reader {
+pub(crate) struct Reader {
     routes: Vec<HostRoute>,
     expires: Duration,
 }
@@ -62,7 +62,7 @@ impl Origin {
 }
 
 impl Reader {
-    pub fn read(&mut self, rtnl: &Rtnl) -> Result<HostRouting, KernelError> {
+    pub(crate) fn read(&mut self, rtnl: &Rtnl) -> Result<HostRouting, KernelError> {
         if since_boot() >= self.expires {
             self.read_routes(rtnl)?;
         }

@@ -62,7 +62,7 @@ struct Target {
 
 /// What [`set`] has found and done.
 #[derive(Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub has_changed: bool,
     /// The interfaces by which plain routing would reach a locked destination. A strict reverse-path filter on one of them
     /// would find the dead end, and drop every packet from that destination.
@@ -71,7 +71,7 @@ pub struct Outcome {
 
 /// Makes the kernel's routing lock match `lock`. This implements `kernel::LeakControl::set_routing_lock`.
 /// `routed` lists the networks for which the main table has routes.
-pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome, KernelError> {
+pub(crate) fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome, KernelError> {
     let host = link::read(rtnl)?;
     let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
 

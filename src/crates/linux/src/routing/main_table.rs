@@ -42,7 +42,7 @@ const ROUTES_PER_SECOND: u64 = 3_000;
 /// After an urgent change (see `MainTableReader::changes`), the summary's lifetime is divided by this.
 const URGENT_DIVISOR: u32 = 30;
 
-pub struct MainTableReader {
+pub(crate) struct MainTableReader {
     rtnl: Rtnl,
     /// Announces the changes that cannot wait: those of links, default routes, and private or connected networks.
     changes: watch::Receiver<()>,
@@ -52,7 +52,7 @@ pub struct MainTableReader {
 }
 
 #[derive(Default)]
-pub struct MainTable {
+pub(crate) struct MainTable {
     routes: u64,
     /// The family and the metric of each next hop of a default route.
     defaults: Vec<(Family, u32, DefaultRoute)>,
@@ -71,11 +71,11 @@ struct Networks {
 }
 
 impl MainTableReader {
-    pub fn new(rtnl: Rtnl, changes: watch::Receiver<()>) -> Self {
+    pub(crate) fn new(rtnl: Rtnl, changes: watch::Receiver<()>) -> Self {
         Self { rtnl, changes, table: MainTable::default(), read_at: Duration::ZERO, has_changed: false }
     }
 
-    pub fn read(&mut self) -> Result<(&Rtnl, &MainTable), KernelError> {
+    pub(crate) fn read(&mut self) -> Result<(&Rtnl, &MainTable), KernelError> {
         self.has_changed |= self.changes.borrow_and_update().has_changed();
         let lifetime = Duration::from_secs(self.table.routes / ROUTES_PER_SECOND);
         if since_boot() >= self.read_at + if self.has_changed { lifetime / URGENT_DIVISOR } else { lifetime } {
@@ -135,29 +135,29 @@ impl MainTable {
     }
 
     /// Returns each next hop of the default routes, with its metric.
-    pub fn default_routes(&self, family: Family) -> impl Iterator<Item = (u32, DefaultRoute)> {
+    pub(crate) fn default_routes(&self, family: Family) -> impl Iterator<Item = (u32, DefaultRoute)> {
         self.defaults.iter().filter(move |(of, ..)| *of == family).map(|(_, metric, route)| (*metric, *route))
     }
 
     /// Returns the interfaces that have a default route, or a part of one such as the two halves that OpenVPN adds.
-    pub fn lines(&self, family: Family) -> BTreeSet<u32> {
+    pub(crate) fn lines(&self, family: Family) -> BTreeSet<u32> {
         let is_wide = |net: &IpNet| is_default_route(*net) && Family::of(net.addr()) == family;
         let halves = self.by_link.iter().filter(|(_, known)| known.near.iter().chain(&known.public).any(is_wide));
         self.default_routes(family).map(|(_, route)| route.link).chain(halves.map(|(link, _)| *link)).collect()
     }
 
     /// Returns the default route with the lowest metric, of IPv4 if there is one.
-    pub fn default_route(&self) -> Option<DefaultRoute> {
+    pub(crate) fn default_route(&self) -> Option<DefaultRoute> {
         let best =
             self.first_hops.iter().min_by_key(|(family, metric, route)| (*family != Family::V4, *metric, route.link));
         best.map(|(.., route)| *route)
     }
 
-    pub fn networks(&self) -> Vec<IpNet> {
+    pub(crate) fn networks(&self) -> Vec<IpNet> {
         self.by_link.keys().flat_map(|link| self.networks_of(*link)).collect()
     }
 
-    pub fn networks_of(&self, link: u32) -> Vec<IpNet> {
+    pub(crate) fn networks_of(&self, link: u32) -> Vec<IpNet> {
         let Some(Networks { near, public }) = self.by_link.get(&link) else { return vec![] };
         near.iter().chain(public.iter().take_while(|_| public.len() <= PUBLIC_ROUTES_MAX)).copied().collect()
     }

@@ -1,13 +1,13 @@
 //! Reads the host's routes and policy rules, and writes Arctic's own.
 
 mod decoy;
-pub mod host_routes;
-pub mod host_routing;
-pub mod lock;
-pub mod main_table;
+pub(crate) mod host_routes;
+pub(crate) mod host_routing;
+pub(crate) mod lock;
+pub(crate) mod main_table;
 mod other_tables;
-pub mod policy;
-pub mod route;
-pub mod rule;
+pub(crate) mod policy;
+pub(crate) mod route;
+pub(crate) mod rule;
 pub(crate) mod socket_routes;
-pub mod spare_routes;
+pub(crate) mod spare_routes;

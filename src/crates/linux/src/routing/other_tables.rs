@@ -20,7 +20,7 @@ use std::{collections::BTreeSet, io};
 const ROUTES_MAX: usize = 4096;
 
 /// Returns the networks in the tables that other programs' policy rules select, and the destinations of those rules.
-pub fn networks(rtnl: &Rtnl) -> Result<BTreeSet<IpNet>, KernelError> {
+pub(crate) fn networks(rtnl: &Rtnl) -> Result<BTreeSet<IpNet>, KernelError> {
     let mut networks = BTreeSet::new();
     for family in Family::BOTH {
         networks.extend(rule::read_selective(rtnl, family)?.iter().filter_map(|rule| rule.selector.dest));

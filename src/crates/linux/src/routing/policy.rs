@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 /// Arctic's routes and policy rules as the kernel listed them, each with the `PolicyItem` that describes it. Several
 /// kernel objects can have the same description, such as `UnknownRoute`.
 #[derive(Default)]
-pub struct Installed {
+pub(crate) struct Installed {
     routes: Vec<(PolicyItem, RouteMessage)>,
     rules: Vec<(PolicyItem, RuleMessage)>,
 }
 
 impl Installed {
-    pub fn read(rtnl: &Rtnl) -> Result<Self, KernelError> {
+    pub(crate) fn read(rtnl: &Rtnl) -> Result<Self, KernelError> {
         let mut installed = Self::default();
         for family in Family::BOTH {
             installed.routes.extend(route::read(rtnl, family)?);
@@ -24,7 +24,7 @@ impl Installed {
         Ok(installed)
     }
 
-    pub fn items(&self) -> BTreeSet<PolicyItem> {
+    pub(crate) fn items(&self) -> BTreeSet<PolicyItem> {
         self.routes.iter().map(|(item, _)| *item).chain(self.rules.iter().map(|(item, _)| *item)).collect()
     }
 
@@ -41,7 +41,7 @@ impl Installed {
 }
 
 /// Makes Arctic's rules and routes match `policy`. This implements `kernel::Kernel::set_policy`.
-pub fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
+pub(crate) fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelError> {
     let mut installed = Installed::read(rtnl)?;
     let change = PolicyChange::between(&installed.items(), &policy.items);
     for item in &change.added {

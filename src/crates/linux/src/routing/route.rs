@@ -10,13 +10,13 @@ use rtnetlink::{
 };
 use std::net::IpAddr;
 
-pub const TABLE_MAIN: u32 = 254;
+pub(crate) const TABLE_MAIN: u32 = 254;
 /// The index of the loopback interface, which is the same in every network namespace.
-pub const LOOPBACK_INDEX: u32 = 1;
+pub(crate) const LOOPBACK_INDEX: u32 = 1;
 
 /// Returns the kernel routes of one address family that captured packets may take, each with the netlink message
 /// that `delete` needs.
-pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
+pub(crate) fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
     let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];
     for table in POLICY_TABLES.filter(|table| *table != super::spare_routes::TABLE && !LOCK_TABLES.contains(table)) {
@@ -27,7 +27,7 @@ pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage
 }
 
 /// Lists the routes of one table. The kernel does the filtering, so a million routes in other tables cost nothing.
-pub fn list(
+pub(crate) fn list(
     rtnl: &Rtnl,
     family: Family,
     table: u32,
@@ -42,14 +42,14 @@ pub fn list(
     Ok(routes)
 }
 
-pub fn builder(family: Family, table: u32) -> RouteMessageBuilder {
+pub(crate) fn builder(family: Family, table: u32) -> RouteMessageBuilder {
     let mut builder = RouteMessageBuilder::<IpAddr>::new().table_id(table);
     builder.get_mut().header.address_family = address_family(family);
     builder
 }
 
 /// Adds the route `default dev <device> table <table>` or, without a device, `local default dev lo table <table>`.
-pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
+pub(crate) fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>) -> Result<(), KernelError> {
     let (scope, kind, attempted) = match device {
         Some(device) => {
             let attempted = format!("adding the {family:?} default route via device {device} to table {table}");
@@ -66,7 +66,7 @@ pub fn add_default(rtnl: &Rtnl, family: Family, table: u32, device: Option<u32>)
 }
 
 /// Deletes a route from the kernel, identifying it by the netlink message in which the kernel listed it.
-pub fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<(), KernelError> {
+pub(crate) fn delete(rtnl: &Rtnl, item: &PolicyItem, route: &RouteMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting route {item:?}"), |handle| handle.route().del(route.clone()).execute())
 }
 
@@ -85,11 +85,11 @@ fn policy_item(family: Family, table: u32, route: &RouteMessage) -> PolicyItem {
 
 /// Returns a route's table number from its attribute. The header holds only numbers below 256, but the kernel always
 /// sends the attribute too.
-pub fn table_of(route: &RouteMessage) -> Option<u32> {
+pub(crate) fn table_of(route: &RouteMessage) -> Option<u32> {
     attribute!(route.attributes, RouteAttribute::Table).copied()
 }
 
-pub fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     match attribute!(attributes, RouteAttribute::Gateway)? {
         RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),

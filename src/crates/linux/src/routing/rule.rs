@@ -27,14 +27,14 @@ const FRA_DPORT_MASK: u16 = 29;
 const MAIN_PRIORITY: u32 = 32_766;
 
 /// Returns Arctic's policy rules of one address family, each with the netlink message that `delete` needs.
-pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)>, KernelError> {
+pub(crate) fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)>, KernelError> {
     let ours = list(rtnl, family)?.into_iter().filter(Listed::is_ours);
     Ok(ours.map(|rule| (PolicyItem::Rule { family, priority: rule.priority(), rule: rule.policy() }, rule.0)).collect())
 }
 
 /// Returns the policy rules of other programs. It omits rules that do nothing, and the VRF rule, which matches only
 /// traffic of a VRF.
-pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
+pub(crate) fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
         let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
         !rule.is_ours()
@@ -55,12 +55,12 @@ pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, Ker
     Ok(list(rtnl, family)?.into_iter().filter(is_relevant).map(describe).collect())
 }
 
-pub fn read_spare(rtnl: &Rtnl, family: Family) -> Result<Vec<RuleMessage>, KernelError> {
+pub(crate) fn read_spare(rtnl: &Rtnl, family: Family) -> Result<Vec<RuleMessage>, KernelError> {
     Ok(list(rtnl, family)?.into_iter().filter(Listed::is_spare).map(|rule| rule.0).collect())
 }
 
 /// Returns the rules of other programs that precede the main table, as far as nftables can match the same packets.
-pub fn read_selective(rtnl: &Rtnl, family: Family) -> Result<Vec<HostRule>, KernelError> {
+pub(crate) fn read_selective(rtnl: &Rtnl, family: Family) -> Result<Vec<HostRule>, KernelError> {
     let early = list(rtnl, family)?
         .into_iter()
         .filter(|rule| rule.protocol() != POLICY_PROTOCOL && rule.priority() < MAIN_PRIORITY);
@@ -88,7 +88,7 @@ fn list(rtnl: &Rtnl, family: Family) -> Result<Vec<Listed>, KernelError> {
     Ok(of_family.filter(|rule| rule.protocol() != crate::wire::RULE_PROTOCOL).collect())
 }
 
-pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Result<(), KernelError> {
+pub(crate) fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Result<(), KernelError> {
     rtnl.change(format!("adding {family:?} policy rule {priority}"), |handle| {
         let mut request = handle.rule().add().priority(priority);
         let RuleMessage { header, attributes, .. } = request.message_mut();
@@ -114,25 +114,25 @@ pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Resu
 }
 
 /// Deletes a policy rule from the kernel, identifying it by the netlink message in which the kernel listed it.
-pub fn delete(rtnl: &Rtnl, item: &PolicyItem, rule: &RuleMessage) -> Result<(), KernelError> {
+pub(crate) fn delete(rtnl: &Rtnl, item: &PolicyItem, rule: &RuleMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting policy rule {item:?}"), |handle| handle.rule().del(rule.clone()).execute())
 }
 
 /// A policy rule of the routing lock that the kernel has.
-pub struct FoundLockRule {
+pub(crate) struct FoundLockRule {
     /// `None` if the rule has a form that Arctic does not write.
     pub rule: Option<LockRule>,
     message: RuleMessage,
 }
 
 impl FoundLockRule {
-    pub fn delete(&self, rtnl: &Rtnl) -> Result<(), KernelError> {
+    pub(crate) fn delete(&self, rtnl: &Rtnl) -> Result<(), KernelError> {
         let attempted = "deleting a policy rule of the routing lock".to_owned();
         rtnl.change(attempted, |handle| handle.rule().del(self.message.clone()).execute())
     }
 }
 
-pub fn read_lock(rtnl: &Rtnl) -> Result<Vec<FoundLockRule>, KernelError> {
+pub(crate) fn read_lock(rtnl: &Rtnl) -> Result<Vec<FoundLockRule>, KernelError> {
     let mut found = vec![];
     for family in Family::BOTH {
         let ours = list(rtnl, family)?.into_iter().filter(Listed::is_of_lock);
@@ -142,7 +142,7 @@ pub fn read_lock(rtnl: &Rtnl) -> Result<Vec<FoundLockRule>, KernelError> {
 }
 
 /// Returns the rules of other programs, as far as a rule of the routing lock could express them.
-pub fn read_copyable(rtnl: &Rtnl) -> Result<Vec<LockRule>, KernelError> {
+pub(crate) fn read_copyable(rtnl: &Rtnl) -> Result<Vec<LockRule>, KernelError> {
     let mut found = vec![];
     for family in Family::BOTH {
         let foreign = list(rtnl, family)?.into_iter().filter(|rule| rule.protocol() != POLICY_PROTOCOL);
@@ -151,7 +151,7 @@ pub fn read_copyable(rtnl: &Rtnl) -> Result<Vec<LockRule>, KernelError> {
     Ok(found)
 }
 
-pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
+pub(crate) fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
     let LockRule { family, priority, selector, action } = rule.clone();
     rtnl.change(format!("adding {family:?} policy rule {priority} of the routing lock"), |handle| {
         // Without `replace`, the kernel refuses a rule if another one has all of its conditions and further ones.

@@ -19,16 +19,16 @@ use rtnetlink::packet_route::{
 };
 use std::net::{Ipv6Addr, UdpSocket};
 
-pub const TABLE: u32 = 612;
+pub(crate) const TABLE: u32 = 612;
 /// The priorities of three rules: the main table without its default routes, then this table for IPv4 and for the IPv6 aliases.
-pub const PRIORITIES: [u32; 3] = [32_764, 32_765, 61_001];
+pub(crate) const PRIORITIES: [u32; 3] = [32_764, 32_765, 61_001];
 
-pub fn set_direct_line(rtnl: &Rtnl, link: Option<u32>) -> Result<(), KernelError> {
+pub(crate) fn set_direct_line(rtnl: &Rtnl, link: Option<u32>) -> Result<(), KernelError> {
     let hops = if link.is_some() { default_hops(rtnl, Family::V4)? } else { vec![] };
     set(rtnl, Family::V4, hops.into_iter().find(|hop| Some(hop.link) == link))
 }
 
-pub fn route_aliases(rtnl: &Rtnl, on: bool, exempt_mark: u32) -> Result<(), KernelError> {
+pub(crate) fn route_aliases(rtnl: &Rtnl, on: bool, exempt_mark: u32) -> Result<(), KernelError> {
     // The aliases need the route if a socket can connect although a route lookup without a source fails. A socket retries with a
     // source address, so it also finds the routes for a source prefix. Connecting a UDP socket sends nothing.
     let [_, far] = FAR_AWAY;
@@ -47,7 +47,7 @@ fn default_hops(rtnl: &Rtnl, family: Family) -> Result<Vec<NextHop>, KernelError
         .collect())
 }
 
-pub fn set(rtnl: &Rtnl, family: Family, hop: Option<NextHop>) -> Result<(), KernelError> {
+pub(crate) fn set(rtnl: &Rtnl, family: Family, hop: Option<NextHop>) -> Result<(), KernelError> {
     let [main, direct, aliases] = PRIORITIES;
     let wanted = match family {
         _ if hop.is_none() => vec![],

@@ -16,11 +16,11 @@ use std::{
 
 /// A filter for the objects in a netlink dump. It gets the payload of each message, which starts with the header of the
 /// link, address, route or rule.
-pub type Filter<'a> = &'a dyn Fn(&[u8]) -> bool;
+pub(crate) type Filter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// The status flags and errors that were seen on the netlink socket since the last request was sent.
 #[derive(Default)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// Whether a datagram was sent or received on the netlink socket. The caller resets this flag to detect when a
     /// request makes no more progress.
     pub is_active: bool,
@@ -65,7 +65,7 @@ impl Observed {
 
 /// Lends the long-lived netlink socket to one connection of the `rtnetlink` library. The adapter never wakes an async
 /// task. A read returns `Pending` if there is nothing more to read, or if `Observed::error` is set.
-pub struct Adapter<'a> {
+pub(crate) struct Adapter<'a> {
     socket: &'a mut NetlinkSocket,
     keep: Filter<'a>,
     datagrams_left: Cell<usize>,
@@ -73,11 +73,11 @@ pub struct Adapter<'a> {
 }
 
 impl<'a> Adapter<'a> {
-    pub fn new(socket: &'a mut NetlinkSocket, keep: Filter<'a>, datagrams_max: usize) -> Self {
+    pub(crate) fn new(socket: &'a mut NetlinkSocket, keep: Filter<'a>, datagrams_max: usize) -> Self {
         Self { socket, keep, datagrams_left: Cell::new(datagrams_max), observed: RefCell::default() }
     }
 
-    pub fn observed(&mut self) -> &mut Observed {
+    pub(crate) fn observed(&mut self) -> &mut Observed {
         self.observed.get_mut()
     }
 }

@@ -16,7 +16,7 @@
 //! The library writes diagnostics to the `log` crate. They go nowhere, because the agent installs no logger for that crate.
 
 mod adapter;
-pub mod opaque;
+pub(crate) mod opaque;
 
 use super::{
     failed,
@@ -43,17 +43,17 @@ use std::{
 const NOTIFICATIONS_MAX: usize = 64;
 
 /// A `NETLINK_ROUTE` socket in the network namespace of the thread that opened it. It runs one request at a time.
-pub struct Rtnl {
+pub(crate) struct Rtnl {
     socket: Mutex<NetlinkSocket>,
 }
 
 impl Rtnl {
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         Self::open_listening(&[])
     }
 
     /// Enables strict checking on the netlink socket, without which the kernel ignores the filters in a dump request.
-    pub fn open_strict() -> io::Result<Self> {
+    pub(crate) fn open_strict() -> io::Result<Self> {
         let rtnl = Self::open()?;
         lock(&rtnl.socket).socket.set_netlink_get_strict_chk(true)?;
         Ok(rtnl)
@@ -61,18 +61,18 @@ impl Rtnl {
 
     /// Opens a socket that subscribes to `groups`. Use it only for `notifications`, because a request would discard
     /// queued notifications.
-    pub fn open_listening(groups: &[MulticastGroup]) -> io::Result<Self> {
+    pub(crate) fn open_listening(groups: &[MulticastGroup]) -> io::Result<Self> {
         let groups: Vec<u32> = groups.iter().map(|group| *group as u32).collect();
         Ok(Self { socket: Mutex::new(NetlinkSocket::open_listening(NETLINK_ROUTE, &groups)?) })
     }
 
     /// Returns the netlink port that identifies notifications caused by this socket.
-    pub fn port(&self) -> u32 {
+    pub(crate) fn port(&self) -> u32 {
         lock(&self.socket).port()
     }
 
     /// Runs a netlink request that adds, changes or deletes a link, address, route or policy rule.
-    pub fn change<F: Future<Output = Result<(), Error>>>(
+    pub(crate) fn change<F: Future<Output = Result<(), Error>>>(
         &self,
         attempted: String,
         request: impl FnOnce(Handle) -> F,
@@ -86,7 +86,7 @@ impl Rtnl {
     }
 
     /// Runs a netlink request that lists kernel objects, and repeats it if a concurrent change interrupts it.
-    pub fn list<T, S: Stream<Item = Result<T, Error>>>(
+    pub(crate) fn list<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
         request: impl Fn(Handle) -> S,
@@ -95,7 +95,7 @@ impl Rtnl {
     }
 
     /// Lists kernel objects over netlink like `list`, but decodes and keeps only the objects that `keep` selects.
-    pub fn list_where<T, S: Stream<Item = Result<T, Error>>>(
+    pub(crate) fn list_where<T, S: Stream<Item = Result<T, Error>>>(
         &self,
         attempted: &str,
         keep: impl Fn(&[u8]) -> bool,
@@ -115,7 +115,7 @@ impl Rtnl {
 
     /// Returns the next netlink notifications about kernel changes, or `None` if the socket is empty. An error such as
     /// `ENOBUFS` means that some were lost.
-    pub fn notifications(&self) -> io::Result<Option<Vec<NetlinkMessage<RouteNetlinkMessage>>>> {
+    pub(crate) fn notifications(&self) -> io::Result<Option<Vec<NetlinkMessage<RouteNetlinkMessage>>>> {
         let mut socket = lock(&self.socket);
         let adapter = Adapter::new(&mut socket, &|_| true, NOTIFICATIONS_MAX);
         let (mut connection, _handle, mut received) = rtnetlink::from_socket(adapter);
@@ -178,7 +178,7 @@ fn explanation(error: &ErrorMessage) -> Option<String> {
     Some(text(found.value()))
 }
 
-pub fn address_family(family: Family) -> AddressFamily {
+pub(crate) fn address_family(family: Family) -> AddressFamily {
     match family {
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,

@@ -56,12 +56,12 @@ pub(super) fn unmark(message: &mut [u8]) {
 
 /// Returns the text of a netlink string attribute of type `kind` that was kept as raw bytes because it is not UTF-8.
 /// Invalid bytes are replaced.
-pub fn text(attribute: &DefaultNla, kind: u16) -> Option<String> {
+pub(crate) fn text(attribute: &DefaultNla, kind: u16) -> Option<String> {
     bytes(attribute, kind).map(|value| netlink_socket::text(&value))
 }
 
 /// Returns the value of a netlink attribute of type `kind` that was kept as raw bytes.
-pub fn bytes(attribute: &DefaultNla, kind: u16) -> Option<Vec<u8>> {
+pub(crate) fn bytes(attribute: &DefaultNla, kind: u16) -> Option<Vec<u8>> {
     (attribute.kind() == kind | OPAQUE).then(|| {
         let mut value = vec![0; attribute.value_len()];
         attribute.emit_value(&mut value);

@@ -54,7 +54,7 @@ pub const WAN_UNSENT_BYTES: u32 = 512 << 10;
 /// A path that silently drops larger packets would stall each connection for seconds, and the kernel's remedy
 /// (`tcp_mtu_probing`) affects the whole host. The smaller segments cost 1 % of throughput on a path with an MTU of
 /// 1500 bytes.
-pub const WAN_SEGMENT_BYTES: u32 = 1280 - 60;
+pub(crate) const WAN_SEGMENT_BYTES: u32 = 1280 - 60;
 /// The send and receive buffer size of a UDP socket. It holds the datagrams that arrive while the data plane is busy.
 pub const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
 /// The idle time before the first TCP keepalive probe (dataplane.md §1).

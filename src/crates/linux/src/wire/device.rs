@@ -21,7 +21,7 @@ use tokio::io::unix::AsyncFd;
 /// The name continues with the index of the uplink, by which the next process of a reload finds the device.
 pub const NAME_START: &str = "arctic-w";
 /// The size of the `virtio_net_hdr` that precedes each packet.
-pub const FRAME_HEADER_BYTES: usize = 10;
+pub(crate) const FRAME_HEADER_BYTES: usize = 10;
 const ETHERNET_HEADER_BYTES: usize = 14;
 const NEEDS_CHECKSUM: u8 = 1;
 /// Where the `virtio_net_hdr` has the length of the headers and the start of the checksum. Both count the Ethernet header.
@@ -32,7 +32,7 @@ const QUEUE_PACKETS: u32 = 4096;
 /// The most next hops that are remembered. They are learned again within a second.
 const NEXT_HOPS_MAX: usize = 4096;
 
-pub struct Device {
+pub(crate) struct Device {
     file: AsyncFd<File>,
     pub index: u32,
     /// The index of the uplink.
@@ -44,7 +44,7 @@ pub struct Device {
     next_hops: Mutex<BTreeMap<IpAddr, Mac>>,
 }
 
-pub fn find_link(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
+pub(crate) fn find_link(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
     match rtnl.list("reading an interface", |handle| handle.link().get().match_name(name).execute()) {
         Err(e) if e.errno == Some(libc::ENODEV) => Ok(None),
         found => Ok(found?.first().and_then(link::parse_link)),
@@ -57,7 +57,7 @@ fn name_beside(uplink: u32) -> String {
 
 impl Device {
     /// Creates the device beside an uplink, or takes over the one that a reload has parked.
-    pub fn create(rtnl: &Rtnl, uplink: u32, is_ethernet: bool) -> Result<Self, KernelError> {
+    pub(crate) fn create(rtnl: &Rtnl, uplink: u32, is_ethernet: bool) -> Result<Self, KernelError> {
         let name = name_beside(uplink);
         let attempted = format!("creating the device {name}");
         let kind = if is_ethernet { libc::IFF_TAP } else { libc::IFF_TUN };
@@ -88,7 +88,7 @@ impl Device {
     }
 
     /// Returns whether the device is still as it was created, and sets it up again if it is only down.
-    pub fn check(&self, rtnl: &Rtnl) -> Result<bool, KernelError> {
+    pub(crate) fn check(&self, rtnl: &Rtnl) -> Result<bool, KernelError> {
         let found = find_link(rtnl, &name_beside(self.uplink))?;
         let Some((_, link)) = found.filter(|(index, _)| *index == self.index) else { return Ok(false) };
         if !link.up || link.mac != self.mac {
@@ -102,11 +102,11 @@ impl Device {
     }
 
     /// Lets the device outlive this value, for the next process.
-    pub fn park(&self) -> io::Result<()> {
+    pub(crate) fn park(&self) -> io::Result<()> {
         tun::set_persistent(self.file.get_ref(), true)
     }
 
-    pub fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize> {
+    pub(crate) fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize> {
         loop {
             let Ok(mut guard) = ready!(self.file.poll_read_ready(cx)) else { return Poll::Pending };
             match self.read(frame) {
@@ -147,7 +147,7 @@ impl Device {
     }
 
     /// Writes a frame whose packet comes from `source`.
-    pub fn write(&self, frame: &[u8], source: IpAddr) -> io::Result<()> {
+    pub(crate) fn write(&self, frame: &[u8], source: IpAddr) -> io::Result<()> {
         let Some(own) = self.mac else { return self.file.get_ref().write(frame).map(drop) };
         let (&(mut header), packet) =
             frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(io::ErrorKind::InvalidInput)?;
@@ -176,11 +176,11 @@ fn list(rtnl: &Rtnl) -> Result<Vec<(u32, Link)>, KernelError> {
 }
 
 /// Returns whether a process has one of the devices open, which the device shows by its carrier.
-pub fn is_any_in_use(rtnl: &Rtnl) -> bool {
+pub(crate) fn is_any_in_use(rtnl: &Rtnl) -> bool {
     list(rtnl).is_ok_and(|devices| devices.iter().any(|(_, link)| link.connected))
 }
 
-pub fn remove_parked(rtnl: &Rtnl) -> Result<(), KernelError> {
+pub(crate) fn remove_parked(rtnl: &Rtnl) -> Result<(), KernelError> {
     for (index, link) in list(rtnl)?.into_iter().filter(|(_, link)| !link.connected) {
         rtnl.change(format!("deleting {}", link.name), |handle| handle.link().del(index).execute())?;
     }

@@ -40,7 +40,7 @@ const MATCH: Instruction = Instruction::new(RETURN, u32::MAX);
 const NO_MATCH: Instruction = Instruction::new(RETURN, 0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Direction {
+pub(crate) enum Direction {
     Ingress,
     Egress,
 }
@@ -64,13 +64,13 @@ impl Direction {
 
 /// One side of an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub(crate) struct Place {
     pub link: u32,
     pub direction: Direction,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Selection {
+pub(crate) enum Selection {
     All,
     Marked(MarkMask),
     /// The marked frames for one of these addresses.
@@ -78,7 +78,7 @@ pub enum Selection {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Filter {
+pub(crate) struct Filter {
     pub from: Place,
     /// Tells Arctic's filters in one place apart. A new filter replaces the one with the same handle at once.
     pub handle: u32,
@@ -87,7 +87,7 @@ pub struct Filter {
 }
 
 #[derive(Debug)]
-pub enum FilterError {
+pub(crate) enum FilterError {
     /// The interface has an `ingress` qdisc, which occupies the place of `clsact`.
     IngressQdisc,
     Kernel(KernelError),
@@ -216,13 +216,13 @@ fn list_filters(netlink: &Netlink, place: Place) -> Result<Vec<Listed>, KernelEr
 }
 
 impl Filter {
-    pub fn exists(&self, netlink: &Netlink) -> Result<bool, KernelError> {
+    pub(crate) fn exists(&self, netlink: &Netlink) -> Result<bool, KernelError> {
         Ok(list_filters(netlink, self.from)?
             .iter()
             .any(|listed| listed.is_our_filter() && listed.handle == self.handle))
     }
 
-    pub fn install(&self, netlink: &Netlink) -> Result<(), FilterError> {
+    pub(crate) fn install(&self, netlink: &Netlink) -> Result<(), FilterError> {
         let has_own_qdisc = self.prepare_qdisc(netlink)?;
         let program = self.selection.program();
         let attempted = "adding a traffic control filter, which needs the kernel modules cls_bpf and act_mirred";
@@ -265,7 +265,7 @@ impl Filter {
         w.nested(OPTIONS, |w| w.bytes(MIRRED_PARAMETERS, &parameters.map(u32::to_ne_bytes).concat()));
     }
 
-    pub fn remove(&self, netlink: &Netlink) -> Result<(), KernelError> {
+    pub(crate) fn remove(&self, netlink: &Netlink) -> Result<(), KernelError> {
         remove_where(netlink, self.from, |handle| handle == self.handle)
     }
 }
@@ -293,7 +293,7 @@ fn remove_qdisc_if_empty(netlink: &Netlink, link: u32) -> Result<(), KernelError
 }
 
 /// Removes Arctic's filters from the egress of every interface. Those on the ingress of its own devices go with the devices.
-pub fn remove_all(netlink: &Netlink) -> Result<(), KernelError> {
+pub(crate) fn remove_all(netlink: &Netlink) -> Result<(), KernelError> {
     let qdiscs = match list_qdiscs(netlink) {
         // A kernel without traffic control has no filters.
         Err(e) if e.errno == Some(libc::EOPNOTSUPP) => vec![],

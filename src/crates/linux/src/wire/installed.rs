@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const YIELD_FOR: Duration = Duration::from_secs(3);
 const LOAD_MODULES: &str = "modprobe -a tun nf_tables sch_ingress cls_bpf act_mirred";
 
-pub struct Installed {
+pub(crate) struct Installed {
     mask: MarkMask,
     pub netfilter: Netlink,
     traffic_control: Netlink,
@@ -82,7 +82,7 @@ impl Fault {
 }
 
 impl Installed {
-    pub fn open(mask: MarkMask) -> io::Result<Self> {
+    pub(crate) fn open(mask: MarkMask) -> io::Result<Self> {
         Ok(Self {
             mask,
             netfilter: Netlink::open(NETLINK_NETFILTER)?,
@@ -95,15 +95,15 @@ impl Installed {
         })
     }
 
-    pub fn devices(&self) -> &BTreeMap<String, Arc<Device>> {
+    pub(crate) fn devices(&self) -> &BTreeMap<String, Arc<Device>> {
         &self.devices
     }
 
-    pub fn has_short_cut(&self) -> bool {
+    pub(crate) fn has_short_cut(&self) -> bool {
         self.has_short_cut
     }
 
-    pub fn apply(&mut self, plan: &WirePlan, is_table_damaged: bool) -> Vec<Finding> {
+    pub(crate) fn apply(&mut self, plan: &WirePlan, is_table_damaged: bool) -> Vec<Finding> {
         let mut faults = vec![];
         // The table comes first, because proxied connections leak to the wire while it is missing.
         if (is_table_damaged || self.table.as_ref().is_none_or(|(written, _)| written != plan))
@@ -210,7 +210,7 @@ impl Installed {
         Ok(())
     }
 
-    pub fn park(&mut self) {
+    pub(crate) fn park(&mut self) {
         for device in std::mem::take(&mut self.devices).values() {
             if let Err(e) = device.park() {
                 tracing::warn!("cannot keep the inline device, so packets are lost during the reload: {e}");
@@ -219,7 +219,7 @@ impl Installed {
     }
 
     /// Closes the devices, and forgets what has been installed.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         // Without its table, the kernel stops redirecting packets to the devices.
         if let Err(e) = nft::inline::remove(&self.netfilter) {
             tracing::debug!("{e}");

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::{
 };
 
 /// The protocol number of the rule and its route. It differs from that of a gateway's, whose reconciler would delete them.
-pub const RULE_PROTOCOL: u8 = 96;
+pub(crate) const RULE_PROTOCOL: u8 = 96;
 const TABLE: u32 = 620;
 /// Precedes the rules of other programs. The lower numbers stay free for rules that are added without a priority.
 const PRIORITY: u32 = 8;
@@ -41,7 +41,7 @@ fn allowing(errors: &[i32], result: Result<(), KernelError>) -> Result<(), Kerne
 }
 
 /// Adds the route and the rule, unless they exist.
-pub fn install(rtnl: &Rtnl, family: Family, mask: MarkMask) -> Result<(), KernelError> {
+pub(crate) fn install(rtnl: &Rtnl, family: Family, mask: MarkMask) -> Result<(), KernelError> {
     let attempted = || format!("routing proxied {} connections to this host", family.name());
     allowing(&[libc::EEXIST], rtnl.change(attempted(), |handle| handle.route().add(local_route(family)).execute()))?;
 
@@ -55,7 +55,7 @@ pub fn install(rtnl: &Rtnl, family: Family, mask: MarkMask) -> Result<(), Kernel
     allowing(&[libc::EEXIST], added)
 }
 
-pub fn remove(rtnl: &Rtnl, family: Family) -> Result<(), KernelError> {
+pub(crate) fn remove(rtnl: &Rtnl, family: Family) -> Result<(), KernelError> {
     let absent = [libc::ENOENT, libc::ESRCH, libc::EAFNOSUPPORT, libc::EOPNOTSUPP];
     let attempted = || "deleting the policy rule of proxied connections".to_owned();
     allowing(&absent, rtnl.change(attempted(), |handle| handle.rule().del(unmarked_rule(family)).execute()))?;

@@ -30,7 +30,7 @@ pub enum Side {
     Server,
 }
 
-pub struct Examiner {
+pub(crate) struct Examiner {
     conntrack: Netlink,
     /// `None` if the kernel lacks `sock_diag`.
     sockets: Option<Netlink>,
@@ -43,7 +43,7 @@ struct FoundSocket {
 }
 
 impl Examiner {
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         Ok(Self { conntrack: Netlink::open(NETLINK_NETFILTER)?, sockets: Netlink::open(NETLINK_SOCK_DIAG).ok() })
     }
 

@@ -109,7 +109,7 @@ impl Applier {
     }
 
     /// Resolves the host names in the endpoints of peers again, and wakes all reconcilers.
-    pub fn reconcile_now(&self) {
+    pub(crate) fn reconcile_now(&self) {
         self.wake.notify_waiters();
     }
 
@@ -118,7 +118,7 @@ impl Applier {
     ///
     /// The channel `delivering` is dropped when the engines have flushed their remaining data at shutdown
     /// ([`Phase::Delivering`]), or when this function returns.
-    pub async fn drive_kernel(
+    pub(crate) async fn drive_kernel(
         self: Arc<Self>,
         reserved: io::Result<Box<dyn Send>>,
         delivering: oneshot::Sender<()>,

@@ -1,11 +1,11 @@
 //! Applies the contents of the store to the kernel and the engines, reports the progress, and reverts changes that were
 //! not confirmed.
 
-pub mod applied;
-pub mod boot;
-pub mod confirm;
-pub mod kernel;
-pub mod without_proxy;
+pub(crate) mod applied;
+pub(crate) mod boot;
+pub(crate) mod confirm;
+pub(crate) mod kernel;
+pub(crate) mod without_proxy;
 
 use super::{process::handover::Predecessors, reachability::Reachability, state::Shared, uplinks::Uplinks};
 use applied::ApplyProgress;

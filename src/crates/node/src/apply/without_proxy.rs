@@ -61,7 +61,11 @@ fn changes(
 }
 
 /// Returns why a service of this host cannot carry TCP as packets.
-pub fn obstacle_to_packets(service: &ServiceBody, ruleset: &Ruleset, license: &LicenseDocument) -> Option<String> {
+pub(crate) fn obstacle_to_packets(
+    service: &ServiceBody,
+    ruleset: &Ruleset,
+    license: &LicenseDocument,
+) -> Option<String> {
     if !license.features().allows(IP_TUNNEL) {
         Some(format!("the license needs the feature {IP_TUNNEL}"))
     } else if !ruleset.has_labels {

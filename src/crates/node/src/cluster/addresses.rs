@@ -40,7 +40,7 @@ impl AddressTracker {
         })
     }
 
-    pub async fn drive_addresses(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_addresses(self: Arc<Self>, stop: CancellationToken) {
         let mut hints = self.kernel.changes();
         loop {
             let links = hints.borrow_and_update().links;
@@ -61,7 +61,7 @@ impl AddressTracker {
     /// `ADVERTISE_ENDPOINTS` fixes them. `others` are endpoints of agents that are not peers yet but must also be able
     /// to reach this host. Returns false if the update must be retried, for example because the kernel has no route to
     /// any peer.
-    pub async fn follow_host(&self, others: &[Endpoint]) -> bool {
+    pub(crate) async fn follow_host(&self, others: &[Endpoint]) -> bool {
         let host = match self.kernel.read_host().await {
             Ok(host) => host,
             Err(e) => {

@@ -84,7 +84,7 @@ impl Decisions {
     /// Runs the periodic maintenance of membership records. It renews this agent's vouchers for its peers, drops
     /// expired approvals to join, forgets untrusted agents that no longer have a voucher, and discards old tombstones
     /// (cluster.md §4).
-    pub async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
         loop {
             match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {
                 Ok(()) | Err(StoreError::NotAMember) => {}

@@ -178,7 +178,7 @@ impl Invites {
     }
 }
 
-pub fn invitation_refused(reason: Reason) -> Refused {
+pub(crate) fn invitation_refused(reason: Reason) -> Refused {
     let hint = match reason {
         Reason::NodeLimitExceeded => "arctic license status",
         _ => "create a new invitation on a host in the cluster: arctic peers invite",

@@ -109,7 +109,7 @@ impl Licensing {
     }
 
     /// Puts the license into force when this agent becomes a member of a cluster or resumes its membership.
-    pub fn begin_license(&self, licensed: Licensed) {
+    pub(crate) fn begin_license(&self, licensed: Licensed) {
         let entitlement = licensed.entitlement();
         tracing::info!(license = %entitlement.document.license_id(), state = %entitlement.state,
             since = %entitlement.state_since, "license state");
@@ -117,7 +117,7 @@ impl Licensing {
         *self.licensed() = Some(licensed);
     }
 
-    pub fn end_license(&self) {
+    pub(crate) fn end_license(&self) {
         *self.licensed() = None;
         self.local.set_entitlement(None);
     }
@@ -221,7 +221,7 @@ impl Licensing {
         kept.map_or(Ok(()), |kept| tx.set_license_clock(&kept))
     }
 
-    pub async fn drive_license(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_license(self: Arc<Self>, stop: CancellationToken) {
         let mut entitlement = self.local.entitlement_watch();
         let mut persisted = self.clock.mono();
         loop {

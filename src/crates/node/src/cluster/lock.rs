@@ -332,7 +332,7 @@ impl ClusterLock {
         self.with_lock(|lock, now| lock.handle_request(from, &request, now))?.map_err(|e| invalid(e.to_string()))
     }
 
-    pub async fn drive_lock(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_lock(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let clock = self.clock.clone();
         loop {
@@ -374,7 +374,7 @@ impl ClusterLock {
     }
 
     /// Updates the state machine of the cluster lock from the `lock` records in the store.
-    pub fn refresh_lock(&self) -> Result<(), StoreError> {
+    pub(crate) fn refresh_lock(&self) -> Result<(), StoreError> {
         // Take the mutex before reading the store. If two refreshes run concurrently, the one that is applied last has
         // then read the newer state.
         let mut lock = arctic_core::model::lock(&self.machine);
@@ -385,14 +385,14 @@ impl ClusterLock {
         Ok(())
     }
 
-    pub fn begin_lock(&self, local: PeerId) {
+    pub(crate) fn begin_lock(&self, local: PeerId) {
         *arctic_core::model::lock(&self.machine) = Some(Lock::new(local));
         if let Err(e) = self.refresh_lock() {
             tracing::error!(error = %e, "cannot read the cluster lock from the database; retrying");
         }
     }
 
-    pub fn end_lock(&self) {
+    pub(crate) fn end_lock(&self) {
         *arctic_core::model::lock(&self.machine) = None;
     }
 

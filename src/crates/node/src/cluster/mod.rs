@@ -1,17 +1,17 @@
 //! Drives the state machines of `arctic_cluster`: membership, handshakes, gossip, the license and the cluster lock.
 
-pub mod addresses;
-pub mod decisions;
-pub mod gossip;
-pub mod invite;
-pub mod join;
-pub mod licensing;
-pub mod lock;
-pub mod membership;
+pub(crate) mod addresses;
+pub(crate) mod decisions;
+pub(crate) mod gossip;
+pub(crate) mod invite;
+pub(crate) mod join;
+pub(crate) mod licensing;
+pub(crate) mod lock;
+pub(crate) mod membership;
 mod router_claims;
-pub mod sites;
-pub mod upkeep;
-pub mod view;
+pub(crate) mod sites;
+pub(crate) mod upkeep;
+pub(crate) mod view;
 
 use super::{reachability::Reachability, state::Shared};
 use addresses::AddressTracker;

@@ -66,12 +66,12 @@ impl RouterClaims {
         lock(&self.state).note_check(self.clock.mono());
     }
 
-    pub fn has_seen_host(&self) -> bool {
+    pub(crate) fn has_seen_host(&self) -> bool {
         lock(&self.state).standing.is_some()
     }
 
     /// Takes all of the host's present addresses.
-    pub fn note_addresses(&self, present: BTreeSet<IpNet>) {
+    pub(crate) fn note_addresses(&self, present: BTreeSet<IpNet>) {
         lock(&self.state).note_addresses(present);
     }
 

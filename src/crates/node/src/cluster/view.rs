@@ -93,7 +93,7 @@ impl HealthView {
     }
 
     /// Like [`Self::peer_health`], but omits the registry digests, which makes it cheaper for the periodic checks.
-    pub fn brief_health(&self, peer: PeerId) -> PeerHealth {
+    pub(crate) fn brief_health(&self, peer: PeerId) -> PeerHealth {
         self.describe(peer, &[])
     }
 
@@ -153,7 +153,7 @@ impl HealthView {
     }
 
     /// Records whether the outcome of a gossip request shows that the peer's license is suspended.
-    pub fn note_answer(&self, peer: PeerId, answer: Option<&PeerAnswer>) {
+    pub(crate) fn note_answer(&self, peer: PeerId, answer: Option<&PeerAnswer>) {
         let refusal = answer.filter(|answer| answer.status == Code::LicenseSuspended.http_status());
         let refusal = refusal.and_then(|answer| decode::<ErrorBody>(&answer.body).ok());
         match refusal.is_some_and(|body| body.code == Code::LicenseSuspended.text()) {
@@ -163,7 +163,7 @@ impl HealthView {
     }
 
     /// Asks those of `peers` that are silent whether their license is the cause. Gossip tries only one of them at a time.
-    pub async fn ask_silent_peers(self: &Arc<Self>, peers: impl Iterator<Item = PeerId>) {
+    pub(crate) async fn ask_silent_peers(self: &Arc<Self>, peers: impl Iterator<Item = PeerId>) {
         let mut requests = JoinSet::new();
         let silent = peers.filter(|peer| self.member.status_and_view(*peer).0 == PeerStatus::Unhealthy);
         for link in silent.filter_map(|peer| self.reachability.link(peer)) {
@@ -179,7 +179,7 @@ impl HealthView {
     }
 
     /// Returns the endpoint at which this host connects to a peer, if it can.
-    pub fn dialled_endpoint(&self, peer: PeerId) -> Option<Endpoint> {
+    pub(crate) fn dialled_endpoint(&self, peer: PeerId) -> Option<Endpoint> {
         let link = self.reachability.links.get(peer)?;
         link.read(|state| state.machine.endpoint().filter(|_| state.machine.can_dial() == Some(true)).cloned())
     }
@@ -190,23 +190,23 @@ impl HealthView {
         link.is_some_and(|link| link.read(|s| s.machine.can_dial() == Some(false) && s.machine.is_dialled_by_peer()))
     }
 
-    pub fn is_dialled_from_outside(&self) -> bool {
+    pub(crate) fn is_dialled_from_outside(&self) -> bool {
         self.reachability.links.is_dialled_from_outside()
     }
 
-    pub fn is_left_to_anchors(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_left_to_anchors(&self, peer: PeerId) -> bool {
         self.reachability.is_left_to_anchors(peer)
     }
 
-    pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
+    pub(crate) fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
         self.reachability.missing_anchor(peer)
     }
 
-    pub fn gets_heartbeats(&self, peer: PeerId) -> bool {
+    pub(crate) fn gets_heartbeats(&self, peer: PeerId) -> bool {
         self.member.with(|member, _| member.gossip.keeps_in_touch(peer)) == Some(true)
     }
 
-    pub fn has_only_reserve(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_only_reserve(&self, peer: PeerId) -> bool {
         self.reachability.has_only_reserve(peer)
     }
 

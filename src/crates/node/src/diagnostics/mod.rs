@@ -1,12 +1,12 @@
 //! The agent's side of `arctic ping`, `arctic perf`, `arctic test`, `arctic flows` and `arctic doctor`, and the figures of each peer.
 
 pub mod decisions;
-pub mod doctor;
-pub mod figures;
+pub(crate) mod doctor;
+pub(crate) mod figures;
 pub mod flows;
 mod liveness;
-pub mod perf;
-pub mod ping;
+pub(crate) mod perf;
+pub(crate) mod ping;
 pub mod probe;
 mod transports;
 

@@ -64,7 +64,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
     }
 
     /// Opens a list that keeps its last `capacity` entries.
-    pub fn open_with_capacity(path: PathBuf, capacity: usize) -> Self {
+    pub(crate) fn open_with_capacity(path: PathBuf, capacity: usize) -> Self {
         let mut files = Files { current: path, lines: 0, written: 0, is_torn: false, is_refused: false };
         let mut kept = VecDeque::new();
         for path in [files.older(), files.current.clone()] {
@@ -100,7 +100,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
     }
 
     /// Adds entries in memory only. They are written to the file at the next call of [`Self::record`].
-    pub fn record_in_memory(&self, entries: impl IntoIterator<Item = T>) {
+    pub(crate) fn record_in_memory(&self, entries: impl IntoIterator<Item = T>) {
         let mut kept = self.kept();
         let mut number = *self.newest.borrow();
         for entry in entries {

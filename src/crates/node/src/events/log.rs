@@ -60,13 +60,8 @@ impl EventLog {
         self.history.newest()
     }
 
-    /// Returns the time of the latest event.
-    pub fn newest_at(&self) -> Option<UnixTime> {
-        self.history.kept().back().map(|event| event.entry.at)
-    }
-
     /// Returns the time of the latest event that may reflect a changed record, ignoring path, uplink and problem events.
-    pub fn last_change_at(&self) -> Option<UnixTime> {
+    pub(crate) fn last_change_at(&self) -> Option<UnixTime> {
         let is_observation =
             |kind: &str| ["path.", "uplink.", "problem."].iter().any(|family| kind.starts_with(family));
         self.history.kept().iter().rfind(|event| !is_observation(&event.entry.kind)).map(|event| event.entry.at)

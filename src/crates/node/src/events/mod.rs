@@ -1,10 +1,10 @@
 //! The event log, the audit log, and the observer that detects new events.
 
-pub mod audit;
-pub mod history;
-pub mod kinds;
-pub mod log;
-pub mod observe;
+pub(crate) mod audit;
+pub(crate) mod history;
+pub(crate) mod kinds;
+pub(crate) mod log;
+pub(crate) mod observe;
 mod policy;
 
 use arctic_host::env::Clock;
@@ -36,7 +36,7 @@ impl Events {
 
     /// Wakes the task that compares the agent's state to detect new events. Call this after a change that no watch
     /// channel reports, such as a change to a peer's health or to the cluster lock.
-    pub fn wake_observer(&self) {
+    pub(crate) fn wake_observer(&self) {
         self.wake.notify_one();
     }
 }

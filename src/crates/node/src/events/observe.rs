@@ -380,7 +380,7 @@ impl HealthReports {
 }
 
 /// Compares the state of the agent with its previous snapshot, and records the differences as events.
-pub struct Observer {
+pub(crate) struct Observer {
     clock: Arc<dyn Clock>,
     store: Store,
     local: Arc<LocalPeer>,
@@ -393,7 +393,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    pub fn new(shared: &Shared, health: &Arc<HealthView>, cluster_lock: &Arc<ClusterLock>) -> Arc<Self> {
+    pub(crate) fn new(shared: &Shared, health: &Arc<HealthView>, cluster_lock: &Arc<ClusterLock>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             store: shared.store.clone(),
@@ -409,7 +409,7 @@ impl Observer {
 
     /// Generates events while this agent is a member of a cluster. If the agent was just bootstrapped (`is_new`), all
     /// of its state produces events. After a restart, state that already existed produces none.
-    pub async fn drive_events(self: Arc<Self>, is_new: bool, stop: CancellationToken) {
+    pub(crate) async fn drive_events(self: Arc<Self>, is_new: bool, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
         let mut status = self.status.subscribe();

@@ -7,7 +7,7 @@ use arctic_api_types::responses::Severity;
 const TEXT_MAX_CHARS: usize = 1900;
 
 /// Returns one line for each notice that fits into a message, and truncates `notices` to those. The rest are sent later.
-pub fn compose(notices: &mut Vec<Notice>) -> String {
+pub(crate) fn compose(notices: &mut Vec<Notice>) -> String {
     let (mut lines, mut length) = (vec![], 0);
     for Notice { name, problem, is_open, .. } in &*notices {
         let kind = match problem.severity {
@@ -28,7 +28,7 @@ pub fn compose(notices: &mut Vec<Notice>) -> String {
 
 /// Keeps chat services from interpreting mentions, links or markup in a text. They have no common escape syntax, so the special
 /// characters are replaced with lookalikes.
-pub fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     let alike = |c: char| match c {
         '<' => '‹',
         '>' => '›',

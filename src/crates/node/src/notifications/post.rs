@@ -33,7 +33,7 @@ const CA_BUNDLES: [&str; 5] = [
 type Failure = Box<dyn Error + Send + Sync>;
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Url {
+pub(crate) struct Url {
     is_tls: bool,
     server: Endpoint,
     authority: String,
@@ -42,7 +42,7 @@ pub struct Url {
 
 impl Url {
     /// Parses a webhook URL. The error describes the form that the URL must have.
-    pub fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         const FORM: &str =
             "a URL such as https://chat.example.com/hooks/SECRET, of at most 2048 ASCII characters and without spaces";
         let uri: Uri = text.parse().ok().filter(|_| text.len() <= URL_MAX_BYTES && text.is_ascii()).ok_or(FORM)?;
@@ -60,11 +60,11 @@ impl Url {
     }
 
     /// Returns the part of the URL that is no secret.
-    pub fn origin(&self) -> String {
+    pub(crate) fn origin(&self) -> String {
         format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.authority)
     }
 
-    pub async fn post(&self, net: &dyn Net, text: &str) -> Result<(), String> {
+    pub(crate) async fn post(&self, net: &dyn Net, text: &str) -> Result<(), String> {
         match timeout(TIMEOUT, self.exchange(net, text)).await {
             Ok(Ok(200..300)) => Ok(()),
             Ok(Ok(status @ 300..400)) => {

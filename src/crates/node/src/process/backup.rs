@@ -160,7 +160,7 @@ impl HostBackup {
     }
 
     /// Returns whether the host in the backup has peers, which may hold newer versions of its records.
-    pub fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         self.members.iter().any(|peer| peer.peer_id != self.identity.peer_id)
     }
 }
@@ -232,7 +232,7 @@ type Step = fn(&Path) -> Result<(), HostBackupError>;
 
 /// Finishes restoring a backup whose database and key are already staged in the data directory, if there is one. The
 /// caller must hold the lock on the data directory.
-pub fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
+pub(crate) fn complete_restore(data_dir: &Path) -> Result<(), HostBackupError> {
     if !data_dir.join(STAGED_KEY).exists() {
         return Ok(());
     }
@@ -271,7 +271,7 @@ fn sync(path: &Path) -> io::Result<()> {
 /// Returns whether the database belongs to the peer with this identity. Finding the identity's public key is not
 /// enough, because every peer's database holds the keys of all peers. The database's owner is the peer whose `peer`
 /// record was written locally rather than received by gossip.
-pub fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
+pub(crate) fn belongs_to(view: &View<'_>, identity: &Identity) -> Result<bool, StoreError> {
     let own = view.peer(identity.peer_id)?.filter(|row| row.public_key == identity.key.public());
     let Some(own) = own else { return Ok(false) };
     let wrote = |row: &PeerRow| -> Result<bool, StoreError> {

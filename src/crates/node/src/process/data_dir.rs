@@ -17,14 +17,14 @@ pub enum DataDirError {
 }
 
 /// Creates the data directory with mode 0700 if it is missing.
-pub fn create(path: &Path) -> Result<(), DataDirError> {
+pub(crate) fn create(path: &Path) -> Result<(), DataDirError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|source| DataDirError::Unusable { path: path.to_owned(), source })
 }
 
 /// Locks the data directory, so that no second agent uses the same database and identity. The kernel releases the lock
 /// when the process exits.
-pub fn lock_file(path: &Path) -> Result<File, DataDirError> {
+pub(crate) fn lock_file(path: &Path) -> Result<File, DataDirError> {
     let unusable = |source| DataDirError::Unusable { path: path.to_owned(), source };
     let name = path.join("agent.lock");
     let made = File::options().write(true).create(true).truncate(false).open(&name);

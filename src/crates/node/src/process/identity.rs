@@ -14,13 +14,13 @@ use zeroize::Zeroizing;
 /// This agent's peer ID and signing key.
 pub type Identity = Author;
 
-pub const FILE_NAME: &str = "peer.key";
+pub(crate) const FILE_NAME: &str = "peer.key";
 /// The file with the identity under which this host asks to join, until an invitation is accepted.
 const CANDIDATE_FILE_NAME: &str = "joining.key";
 const FILE_VERSION: u32 = 1;
 const FILE_MAX_BYTES: u64 = 4096;
 /// The file permission bits for the group and for other users. A file that holds a secret must have none of them set.
-pub const FOREIGN_BITS: u32 = 0o077;
+pub(crate) const FOREIGN_BITS: u32 = 0o077;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
@@ -45,12 +45,12 @@ struct KeyFile {
 }
 
 /// Loads this agent's peer ID and signing key from `peer.key` in `data_dir`, if that file exists.
-pub fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
+pub(crate) fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
     read_text(data_dir)?.map(|text| parse(&data_dir.join(FILE_NAME), &text)).transpose()
 }
 
 /// Returns the unparsed contents of the identity file `peer.key`, if it exists.
-pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
+pub(crate) fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
     read_file(data_dir.join(FILE_NAME))
 }
 
@@ -75,7 +75,7 @@ fn read_file(path: PathBuf) -> Result<Option<Zeroizing<String>>, IdentityError> 
 }
 
 /// Parses the contents of the identity file `peer.key`. `path` is used only in error messages.
-pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
+pub(crate) fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
     let malformed = |reason: String| IdentityError::Malformed { path: path.to_owned(), reason };
     let file: KeyFile = serde_json::from_str(text).map_err(|e| malformed(e.to_string()))?;
     if file.v != FILE_VERSION {
@@ -101,7 +101,7 @@ pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, I
 
 /// Returns the identity under which a new host redeems an invitation. A repeated attempt in the same role gets the same key,
 /// because the inviter may have counted an attempt whose response was lost.
-pub fn candidate(
+pub(crate) fn candidate(
     data_dir: &Path,
     is_restricted: bool,
     now: UnixTime,
@@ -121,7 +121,7 @@ pub fn candidate(
 }
 
 /// Makes `identity` that of this host, and discards the candidate.
-pub fn adopt(data_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+pub(crate) fn adopt(data_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(data_dir, FILE_NAME, identity)?;
     let path = data_dir.join(CANDIDATE_FILE_NAME);
     match fs::remove_file(&path) {

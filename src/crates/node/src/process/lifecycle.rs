@@ -100,7 +100,7 @@ impl Phase {
 
     /// Returns whether this process has released the ports, the data directory and the kernel state, so that the new
     /// process of a reload can take them.
-    pub fn has_released(self) -> bool {
+    pub(crate) fn has_released(self) -> bool {
         matches!(self, Self::AwaitingSuccessor | Self::Draining)
     }
 }
@@ -138,7 +138,7 @@ impl Lifecycle {
 
     /// Returns a token that is cancelled as soon as this process is asked to hand over for a reload
     /// ([`Phase::is_retiring`]).
-    pub fn retiring_token(&self) -> CancellationToken {
+    pub(crate) fn retiring_token(&self) -> CancellationToken {
         self.retiring.child_token()
     }
 }

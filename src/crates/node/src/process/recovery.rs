@@ -81,7 +81,7 @@ fn replace(path: &Path, token: &str) -> io::Result<()> {
     written
 }
 
-pub fn is_private(path: &Path) -> bool {
+pub(crate) fn is_private(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.permissions().mode() & FOREIGN_BITS == 0)
 }
 

@@ -38,7 +38,7 @@ pub enum StartError {
     LicenseMissing,
 }
 
-pub fn verified_license(document: &Value, roots: &TrustRoots) -> Result<LicenseDocument, StartError> {
+pub(crate) fn verified_license(document: &Value, roots: &TrustRoots) -> Result<LicenseDocument, StartError> {
     let field = |name: &str| document[name].as_str().unwrap_or("unknown").to_owned();
     let refused = |error: LicenseError| StartError::License {
         license_id: field("license_id"),

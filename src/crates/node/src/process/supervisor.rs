@@ -20,14 +20,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const START_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until this agent's own API, which listens on the address `bound`, has responded to a request.
-pub async fn wait_for_api(bound: SocketAddr) {
+pub(crate) async fn wait_for_api(bound: SocketAddr) {
     while !is_responding(address_of(bound)).await {
         sleep(START_INTERVAL).await;
     }
 }
 
 /// Tells systemd that the agent is ready, and then feeds the watchdog for as long as the API responds.
-pub async fn notify_ready_and_alive(bound: SocketAddr) {
+pub(crate) async fn notify_ready_and_alive(bound: SocketAddr) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -42,7 +42,7 @@ pub async fn notify_ready_and_alive(bound: SocketAddr) {
 }
 
 /// Tells systemd that the process `pid`, the new process of a reload, is the agent's main process from now on.
-pub fn notify_main_pid(pid: u32) {
+pub(crate) fn notify_main_pid(pid: u32) {
     notify(NotifyState::MainPid(pid));
 }
 

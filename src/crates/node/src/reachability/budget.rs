@@ -16,7 +16,7 @@ pub struct DialBudget(Mutex<Option<(TokenBucket, Instant)>>);
 
 impl DialBudget {
     /// Waits until the bucket has a token, and takes it. A caller that is cancelled while it waits takes no token.
-    pub async fn spend(&self) {
+    pub(crate) async fn spend(&self) {
         let (mut state, instant) = (self.0.lock().await, Instant::now());
         let (bucket, start) = state.get_or_insert((TokenBucket::default(), instant));
         let now = Mono::from_duration(instant - *start);

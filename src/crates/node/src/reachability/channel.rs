@@ -35,7 +35,7 @@ pub struct Channel {
 }
 
 /// Moves the frames between a channel's connection and its two HTTP/2 connections.
-pub struct Pump {
+pub(crate) struct Pump {
     sent: DuplexStream,
     served: DuplexStream,
     echoes: mpsc::Sender<Frame>,
@@ -43,7 +43,7 @@ pub struct Pump {
 }
 
 /// Prepares a channel. The stream that it also returns carries the peer's requests, for the API server.
-pub async fn prepare() -> io::Result<(Channel, DuplexStream, Pump)> {
+pub(crate) async fn prepare() -> io::Result<(Channel, DuplexStream, Pump)> {
     let ((client, sent), (server, served)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
     let (requests, connection) = http2::Builder::new(TokioExecutor::new())
         .reset_stream_duration(CANCELLED_REQUEST_MEMORY)
@@ -56,7 +56,7 @@ pub async fn prepare() -> io::Result<(Channel, DuplexStream, Pump)> {
 }
 
 /// Reads the next frame of a known type.
-pub async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+pub(crate) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
     loop {
         let mut head = [0; HEAD_BYTES];
         from.read_exact(&mut head).await?;
@@ -68,7 +68,7 @@ pub async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame
     }
 }
 
-pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
+pub(crate) async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     let mut bytes = Vec::new();
     frame.encode(&mut bytes);
     to.write_all(&bytes).await?;
@@ -77,7 +77,7 @@ pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> i
 
 impl Pump {
     /// Runs the channel until it ends, and shows `observe` each frame that arrives.
-    pub async fn run(self, connection: impl AsyncRead + AsyncWrite, observe: impl Fn(&Frame)) -> io::Result<()> {
+    pub(crate) async fn run(self, connection: impl AsyncRead + AsyncWrite, observe: impl Fn(&Frame)) -> io::Result<()> {
         let (mut from_peer, mut to_peer) = split(connection);
         let ((from_sent, to_sent), (from_served, to_served)) = (split(self.sent), split(self.served));
         tokio::select! {

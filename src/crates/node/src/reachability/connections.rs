@@ -59,7 +59,7 @@ impl Default for Arrivals {
 impl Arrivals {
     /// Hands the API server a stream that came over a transport, with an unspecified source address. It is closed if too
     /// many wait.
-    pub fn take_call(&self, stream: BoxStream) {
+    pub(crate) fn take_call(&self, stream: BoxStream) {
         let _ = self.sender.try_send((stream, (Ipv4Addr::UNSPECIFIED, 0).into()));
     }
 
@@ -117,7 +117,11 @@ impl Reachability {
     }
 
     /// Connects to a peer over whichever path works.
-    pub async fn open_connection(self: &Arc<Self>, peer: PeerId, purpose: Purpose) -> Result<Connection, RequestError> {
+    pub(crate) async fn open_connection(
+        self: &Arc<Self>,
+        peer: PeerId,
+        purpose: Purpose,
+    ) -> Result<Connection, RequestError> {
         let Some(link) = self.link(peer) else {
             let is_silent = self.reached().is_silent(peer);
             return match is_silent {
@@ -138,7 +142,7 @@ impl Reachability {
 
     /// Returns whether this agent would reach a peer again after a restart. An open TCP connection does not show that,
     /// because it stays on an interface that is no longer an uplink.
-    pub async fn can_reconnect(self: &Arc<Self>, peer: PeerId) -> bool {
+    pub(crate) async fn can_reconnect(self: &Arc<Self>, peer: PeerId) -> bool {
         let path_to = |peer| Some(self.engines.questions()?.session(peer)?.preferred()?.path);
         let first_hop =
             path_to(peer).and_then(|path| if let Path::Relayed { relay } = path { path_to(relay) } else { Some(path) });
@@ -156,7 +160,7 @@ impl Reachability {
 
     /// Like [`Self::connect_directly`], for the baseline of a measurement. `is_plain` asks for the socket options of an
     /// ordinary application. A connection that the peer dials gets those only when the measurement prepares it.
-    pub async fn connect_for_baseline(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
+    pub(crate) async fn connect_for_baseline(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
         let Some(link) = self.link(peer) else { return self.connect_to_endpoint(peer, is_plain).await };
         let chosen = link.channel(Need::Direct).await.map_err(RequestError::Io)?;
         match &chosen.path {
@@ -167,7 +171,7 @@ impl Reachability {
 
     /// Connects to a peer that has no link and responds at none of its endpoints, as in a handshake between two hosts
     /// behind NAT.
-    pub async fn connect_around(
+    pub(crate) async fn connect_around(
         self: &Arc<Self>,
         peer: PeerId,
         purpose: Purpose,

@@ -30,14 +30,14 @@ impl Reachability {
     }
 
     /// Returns whether this host knows only from its anchors that a peer is alive. Diagnostics do not probe such peers.
-    pub fn is_left_to_anchors(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_left_to_anchors(&self, peer: PeerId) -> bool {
         matches!(self.contact(peer), Contact::Reported { .. })
             && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))
     }
 
     /// Returns an anchor to blame when `peer` is unreachable. Returns `None` if this host can dial `peer` or any healthy member,
     /// or if `peer` can dial this host.
-    pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
+    pub(crate) fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
         let is_dialled = self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.is_dialled_by_peer()));
         if is_dialled || self.links.is_dialled_from_outside() {
             return None;
@@ -48,7 +48,7 @@ impl Reachability {
         dialable.into_keys().find(|other| !has_way && self.contact(*other) == Contact::Anchor)
     }
 
-    pub fn set_contacts(&self, contacts: BTreeMap<PeerId, Contact>) {
+    pub(crate) fn set_contacts(&self, contacts: BTreeMap<PeerId, Contact>) {
         if *lock(&self.contacts) == contacts {
             return;
         }

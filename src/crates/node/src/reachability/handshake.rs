@@ -28,7 +28,7 @@ const USE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections that the initiators of running handshakes have offered, each as soon as it is ready.
 #[derive(Default)]
-pub struct CallBacks {
+pub(crate) struct CallBacks {
     offered: Mutex<Vec<(SessionId, Option<BoxStream>)>>,
     changed: watch::Sender<()>,
 }
@@ -75,7 +75,7 @@ impl Reachability {
     }
 
     /// Takes the connection that the initiator of a handshake has offered, or is about to offer.
-    pub async fn take_call_back(&self, session: SessionId) -> Option<Connection> {
+    pub(crate) async fn take_call_back(&self, session: SessionId) -> Option<Connection> {
         let is_offered = self.call_backs.until(|offered| offered.iter().any(|(of, _)| *of == session).then_some(()));
         timeout(OFFER_TIMEOUT, is_offered).await.ok()?;
         let ready = self.call_backs.until(|offered| match offered.iter_mut().find(|(of, _)| *of == session) {
@@ -86,7 +86,7 @@ impl Reachability {
     }
 
     /// Offers the responder of a handshake a connection on which to send its callback to this agent.
-    pub async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), RequestError> {
+    pub(crate) async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), RequestError> {
         let body = serde_json::to_vec(&HandshakeReverse { session }).expect("a session number serializes");
         let mut stream = self.client.switch(None, connection, &PeerRequest::post(HANDSHAKE_REVERSE_PATH, body)).await?;
         stream.write_all(&[READY]).await.map_err(RequestError::Io)?;

@@ -108,7 +108,7 @@ impl State {
         dials
     }
 
-    pub fn retire_all(&mut self) {
+    pub(crate) fn retire_all(&mut self) {
         self.slots.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.retire(id));
     }
 
@@ -164,7 +164,7 @@ impl PeerLink {
         result
     }
 
-    pub fn update_as_driver<T>(&self, f: impl FnOnce(&mut State, Mono) -> T) -> T {
+    pub(crate) fn update_as_driver<T>(&self, f: impl FnOnce(&mut State, Mono) -> T) -> T {
         let result = f(&mut lock(&self.state), self.clock.mono());
         self.changed.send_replace(());
         result

@@ -70,7 +70,7 @@ pub struct Inbound {
 
 /// The address from or at which each peer has last proved its key. Unlike an endpoint, it is not the peer's own claim. It is
 /// `None` for a peer that has been reached only through a relay or by name.
-pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
+pub(crate) type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 
 /// What the links need from the store. Reading it for each request would be slow in a large cluster.
 #[derive(Default)]
@@ -115,7 +115,7 @@ impl Links {
     }
 
     /// Returns whether a peer has connected to the API port from an address that is not private.
-    pub fn is_dialled_from_outside(&self) -> bool {
+    pub(crate) fn is_dialled_from_outside(&self) -> bool {
         self.is_dialled_from_outside.load(Ordering::Relaxed)
     }
 
@@ -124,7 +124,7 @@ impl Links {
     }
 
     /// Returns whether this host can connect to each peer for which that is known.
-    pub fn can_dial(&self) -> BTreeMap<PeerId, bool> {
+    pub(crate) fn can_dial(&self) -> BTreeMap<PeerId, bool> {
         lock(&self.by_peer)
             .iter()
             .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.can_dial())?)))
@@ -132,7 +132,7 @@ impl Links {
     }
 
     /// Returns the RTT to each peer that this host can connect to.
-    pub fn distances(&self) -> BTreeMap<PeerId, Duration> {
+    pub(crate) fn distances(&self) -> BTreeMap<PeerId, Duration> {
         lock(&self.by_peer)
             .iter()
             .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.distance())?)))
@@ -144,12 +144,12 @@ impl Links {
     }
 
     /// Replaces the channels that this agent has dialled, because it now prefers another uplink.
-    pub fn redial_all(&self) {
+    pub(crate) fn redial_all(&self) {
         let links: Vec<_> = lock(&self.by_peer).values().map(|(link, _)| link.clone()).collect();
         links.iter().for_each(|link| link.update(|state, now| state.machine.handle_new_uplink(now)));
     }
 
-    pub fn end_all(&self) {
+    pub(crate) fn end_all(&self) {
         lock(&self.by_peer).clear();
     }
 
@@ -160,12 +160,12 @@ impl Links {
 }
 
 impl Reachability {
-    pub fn proven_addresses(&self) -> watch::Receiver<ProvenAddresses> {
+    pub(crate) fn proven_addresses(&self) -> watch::Receiver<ProvenAddresses> {
         self.links.proven.subscribe()
     }
 
     /// Wakes the links and everything else that reads sessions, because sessions exist only once the engines have started.
-    pub fn on_engines_started(&self) {
+    pub(crate) fn on_engines_started(&self) {
         self.engines.questions().inspect(|engines| engines.on_upkeep_changed());
         self.path_changes.send_replace(());
         lock(&self.links.by_peer).values().for_each(|(link, _)| link.wake.notify_one());
@@ -206,7 +206,7 @@ impl Reachability {
     }
 
     /// Brings the paths of all links up to date, because a member has been removed.
-    pub fn refresh_links(&self) {
+    pub(crate) fn refresh_links(&self) {
         let peers: Vec<_> = lock(&self.links.by_peer).keys().copied().collect();
         peers.into_iter().for_each(|peer| drop(self.link(peer)));
     }

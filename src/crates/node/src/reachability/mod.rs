@@ -20,16 +20,16 @@ mod channel;
 mod connections;
 mod contacts;
 mod handshake;
-pub mod link;
-pub mod links;
+pub(crate) mod link;
+pub(crate) mod links;
 mod path_events;
-pub mod peer_client;
-pub mod relay;
-pub mod requests;
+pub(crate) mod peer_client;
+pub(crate) mod relay;
+pub(crate) mod requests;
 mod reserve;
 mod shares;
-pub mod switched;
-pub mod targets;
+pub(crate) mod switched;
+pub(crate) mod targets;
 mod tls;
 
 use super::{
@@ -105,7 +105,7 @@ impl ConnectionMeter {
     }
 
     /// Like [`Self::count`], and also tells the usage record what the connection is for.
-    pub fn count_as(&self, purpose: AccountPurpose, peer: PeerId, stream: &mut BoxStream) {
+    pub(crate) fn count_as(&self, purpose: AccountPurpose, peer: PeerId, stream: &mut BoxStream) {
         self.count(peer, stream);
         self.record.count_stream(Account::of_peer(peer, purpose), stream);
     }
@@ -188,7 +188,7 @@ impl Reachability {
     }
 
     /// Returns whether the peer cannot be reached over TCP without a relay, as far as this agent knows.
-    pub fn is_overdue(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_overdue(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
             Some(link) => link.read(|state| state.machine.channel_for(Need::Direct, self.clock.mono()).is_none()),
             None => self.reached().is_silent(peer) || self.engines.forwarding.borrow().unreachable.contains(&peer),
@@ -209,7 +209,7 @@ impl Reachability {
         self.reached().forget(peer);
     }
 
-    pub fn forget_all(&self) {
+    pub(crate) fn forget_all(&self) {
         self.links.end_all();
         *self.reached() = Reached::default();
     }

@@ -26,7 +26,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The maximum size of a response from a peer. It must be large enough for a gossip message.
-pub const ANSWER_MAX_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const ANSWER_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// The maximum size of a peer's response that this agent forwards to an API client. It must be large enough for the
 /// list of all services with their routes.
 const FORWARDED_ANSWER_MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -73,7 +73,7 @@ impl RequestError {
 
     /// Returns whether the other agent may have acted on a request that failed with this error. If so, a request that
     /// changes something must not be retried over another path.
-    pub fn may_have_been_sent(&self) -> bool {
+    pub(crate) fn may_have_been_sent(&self) -> bool {
         matches!(self, RequestError::NoAnswer | RequestError::Protocol(_))
     }
 }
@@ -140,13 +140,13 @@ impl Connection {
 
     /// Wraps a reverse connection that the initiator of a handshake opened, so that it can carry an HTTP request. The
     /// initiator is not a trusted peer yet.
-    pub fn to_caller(stream: BoxStream) -> Self {
+    pub(crate) fn to_caller(stream: BoxStream) -> Self {
         Self { stream, host: "localhost".to_owned() }
     }
 }
 
 /// What carries a request to a trusted peer.
-pub enum Via {
+pub(crate) enum Via {
     Channel(http2::SendRequest<Full<Bytes>>),
     Plain(Connection),
 }
@@ -163,7 +163,7 @@ impl PeerClient {
         Self { env, nonces }
     }
 
-    pub fn mint_ticket(&self) -> Ticket {
+    pub(crate) fn mint_ticket(&self) -> Ticket {
         Ticket(super::lock(&self.nonces).bytes())
     }
 
@@ -182,12 +182,16 @@ impl PeerClient {
         self.send_over(self.connect(endpoint).await?, request).await
     }
 
-    pub async fn send_over(&self, connection: Connection, request: &PeerRequest) -> Result<PeerAnswer, RequestError> {
+    pub(crate) async fn send_over(
+        &self,
+        connection: Connection,
+        request: &PeerRequest,
+    ) -> Result<PeerAnswer, RequestError> {
         self.exchange(Via::Plain(connection), request, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
     /// Sends an HTTP request as this peer to the peer `target`.
-    pub async fn send_as(
+    pub(crate) async fn send_as(
         &self,
         author: &Author,
         target: PeerId,
@@ -203,7 +207,7 @@ impl PeerClient {
 
     /// Sends an HTTP request as this peer to a peer whose response is a stream. Returns the response's status and headers, and
     /// a channel that delivers the body as it arrives.
-    pub async fn open_as(
+    pub(crate) async fn open_as(
         &self,
         author: &Author,
         target: PeerId,
@@ -339,13 +343,13 @@ impl PeerClient {
 }
 
 /// An HTTP client connection, which closes when it is dropped.
-pub struct HttpConnection {
+pub(crate) struct HttpConnection {
     pub requests: SendRequest<Full<Bytes>>,
     _driver: AbortOnDropHandle<()>,
 }
 
 impl HttpConnection {
-    pub async fn over(stream: BoxStream) -> hyper::Result<Self> {
+    pub(crate) async fn over(stream: BoxStream) -> hyper::Result<Self> {
         let (requests, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let driver = tokio::spawn(async move { drop(connection.with_upgrades().await) });
         Ok(Self { requests, _driver: AbortOnDropHandle::new(driver) })

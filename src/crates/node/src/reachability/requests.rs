@@ -67,7 +67,7 @@ impl Reachability {
     }
 
     /// Probes the peer's API, and returns the RTT and the endpoint that responded.
-    pub async fn probe_api(&self, peer: PeerId) -> io::Result<(Duration, String)> {
+    pub(crate) async fn probe_api(&self, peer: PeerId) -> io::Result<(Duration, String)> {
         self.link(peer).ok_or_else(|| io::Error::other(NO_LINK))?.probe().await
     }
 

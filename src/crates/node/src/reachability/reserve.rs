@@ -13,14 +13,14 @@ use tokio::time::timeout;
 const HEAD_START: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct Reserve {
+pub(crate) struct Reserve {
     uplinks: Vec<InterfaceId>,
     is_in_use: bool,
 }
 
 impl Reachability {
     /// Sets the exhausted uplinks that channels may take, and moves the channels accordingly.
-    pub fn set_reserve(&self, uplinks: Vec<InterfaceId>) {
+    pub(crate) fn set_reserve(&self, uplinks: Vec<InterfaceId>) {
         let is_offered = !uplinks.is_empty();
         let before = std::mem::replace(&mut *lock(&self.reserve), Reserve { uplinks, is_in_use: false });
         if is_offered || before.is_in_use {
@@ -32,12 +32,12 @@ impl Reachability {
         lock(&self.reserve).is_in_use
     }
 
-    pub fn set_peers_on_reserve(&self, peers: BTreeSet<PeerId>) {
+    pub(crate) fn set_peers_on_reserve(&self, peers: BTreeSet<PeerId>) {
         *lock(&self.peers_on_reserve) = peers;
     }
 
     /// Returns whether only an exhausted uplink, at either end, leads to a peer. Probes and flows must then not use it.
-    pub fn has_only_reserve(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_only_reserve(&self, peer: PeerId) -> bool {
         let session = || self.engines.questions()?.session(peer)?.preferred().copied();
         (self.is_on_reserve() || lock(&self.peers_on_reserve).contains(&peer)) && session().is_none()
     }

@@ -32,21 +32,21 @@ struct Pool {
     held: BTreeMap<Account, usize>,
 }
 
-pub struct Shares(Arc<Mutex<Pool>>);
+pub(crate) struct Shares(Arc<Mutex<Pool>>);
 
 /// One connection's slot in the pool, which is freed when this value is dropped.
-pub struct Place {
+pub(crate) struct Place {
     pool: Arc<Mutex<Pool>>,
     accounts: Vec<Account>,
 }
 
 impl Shares {
-    pub fn new(places: usize) -> Self {
+    pub(crate) fn new(places: usize) -> Self {
         Self(Arc::new(Mutex::new(Pool { free: places, held: BTreeMap::new() })))
     }
 
     /// Takes a slot for a connection from `from` to `to`, or to this host if `to` is `None`. Returns `None` at a limit.
-    pub fn take(&self, from: PeerId, to: Option<PeerId>) -> Option<Place> {
+    pub(crate) fn take(&self, from: PeerId, to: Option<PeerId>) -> Option<Place> {
         let mut accounts = vec![Account::Member(from)];
         accounts.extend(to.into_iter().flat_map(|to| [Account::Member(to), Account::Pair(from.min(to), from.max(to))]));
         let mut pool = lock(&self.0);

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 const UDP_SILENCE: Duration = Duration::from_secs(5);
 
 /// Monitors the targets of outgoing services.
-pub struct PathWatcher {
+pub(crate) struct PathWatcher {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     events: Arc<Events>,
@@ -42,7 +42,7 @@ impl Target {
 }
 
 impl PathWatcher {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+    pub(crate) fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
         Arc::new(Self {
             local: shared.local.clone(),
             engines: shared.engines.clone(),
@@ -52,7 +52,7 @@ impl PathWatcher {
     }
 
     /// Publishes the state of each target of an active outgoing service, and which targets are cut off.
-    pub async fn watch_paths(
+    pub(crate) async fn watch_paths(
         &self,
         mut forwarding: watch::Receiver<Arc<Forwarding>>,
         tunnel: watch::Receiver<TunnelState>,

@@ -78,12 +78,12 @@ impl fmt::Debug for Random {
     }
 }
 
-pub struct Tls {
+pub(crate) struct Tls {
     provider: CryptoProvider,
 }
 
 impl Tls {
-    pub fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         // rustls needs a static reference. The leak is harmless, because a process has only one agent.
         let random: &'static Random = Box::leak(Box::new(Random(Mutex::new(rng))));
         Self {
@@ -96,7 +96,12 @@ impl Tls {
     }
 
     /// Secures a connection to the peer with the key `pinned`.
-    pub async fn connect(&self, own: &Author, pinned: PublicKey, stream: BoxStream) -> Result<BoxStream, RequestError> {
+    pub(crate) async fn connect(
+        &self,
+        own: &Author,
+        pinned: PublicKey,
+        stream: BoxStream,
+    ) -> Result<BoxStream, RequestError> {
         let config = RawKey::new(&own.key, self.provider.clone()).and_then(|key| key.client(pinned));
         let mut config = config.map_err(|e| RequestError::Io(io::Error::other(e)))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
@@ -114,7 +119,7 @@ impl Tls {
 
     /// Secures an accepted connection, and returns the key that the caller has proved. Any key will do, because a
     /// removed peer must be able to learn why its requests are refused.
-    pub async fn accept(
+    pub(crate) async fn accept(
         &self,
         own: &Author,
         begun: StartHandshake<Prefixed>,

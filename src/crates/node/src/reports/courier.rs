@@ -20,7 +20,7 @@ const IN_FLIGHT_MAX: usize = 64;
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 const RETRY_LONGEST: Duration = Duration::from_secs(10 * 60);
 
-pub struct Courier {
+pub(crate) struct Courier {
     path: &'static str,
     member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
@@ -39,13 +39,13 @@ struct Recipient {
 }
 
 impl Courier {
-    pub fn new(path: &'static str, member: &Arc<SharedMember>, reachability: &Arc<Reachability>) -> Self {
+    pub(crate) fn new(path: &'static str, member: &Arc<SharedMember>, reachability: &Arc<Reachability>) -> Self {
         let (recipients, in_flight, requests) = Default::default();
         Self { path, member: member.clone(), reachability: reachability.clone(), recipients, in_flight, requests }
     }
 
     /// Starts a request to each administrator among `peers` that lacks `version`. It never waits for one.
-    pub fn deliver(&mut self, now: Mono, peers: &[PeerRow], version: u64, message: impl FnOnce() -> Value) {
+    pub(crate) fn deliver(&mut self, now: Mono, peers: &[PeerRow], version: u64, message: impl FnOnce() -> Value) {
         self.collect_responses(now);
         let body = LazyCell::new(|| Bytes::from(message().to_string()));
         let mut before = std::mem::take(&mut self.recipients);

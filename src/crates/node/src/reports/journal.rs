@@ -25,7 +25,7 @@ const ENDED_MAX: usize = 256;
 
 /// The beginning or the end of a problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
+pub(crate) struct Notice {
     pub host: PeerId,
     pub name: String,
     pub problem: Problem,
@@ -36,13 +36,13 @@ pub struct Notice {
 }
 
 impl Notice {
-    pub fn new(host: PeerId, name: &str, problem: Problem) -> Self {
+    pub(crate) fn new(host: PeerId, name: &str, problem: Problem) -> Self {
         let problem = Problem { fix: String::new(), ..problem };
         Self { host, name: name.to_owned(), problem, is_open: true, at: UnixTime::default(), flaps: 0 }
     }
 
     /// Identifies the problem in the cluster. Both ends of a path report the same one.
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         let text = match self.problem.peer {
             Some(peer) => format!("{} {} {}", self.host.min(peer), self.problem.id, self.host.max(peer)),
             None => format!("{} {}", self.host, self.problem.key()),
@@ -53,10 +53,10 @@ impl Notice {
 
 /// The last notice about each problem that was sent to one recipient, which is the event log or a webhook.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Journal(BTreeMap<String, Notice>);
+pub(crate) struct Journal(BTreeMap<String, Notice>);
 
 impl Journal {
-    pub fn record(&mut self, notices: impl IntoIterator<Item = Notice>) {
+    pub(crate) fn record(&mut self, notices: impl IntoIterator<Item = Notice>) {
         for notice in notices {
             let key = notice.key();
             if self.0.get(&key).is_none_or(|known| (known.at, known.is_open) < (notice.at, notice.is_open)) {
@@ -70,14 +70,14 @@ impl Journal {
         }
     }
 
-    pub fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.record(other.0.into_values());
     }
 }
 
 /// Since when each problem has been present or absent.
 #[derive(Default)]
-pub struct Sightings {
+pub(crate) struct Sightings {
     first_at: Option<Mono>,
     present: BTreeMap<String, (Mono, Notice)>,
     gone: BTreeMap<String, Mono>,
@@ -86,7 +86,12 @@ pub struct Sightings {
 }
 
 impl Sightings {
-    pub fn observe(&mut self, now: Mono, current: impl IntoIterator<Item = Notice>, unsettled: BTreeSet<PeerId>) {
+    pub(crate) fn observe(
+        &mut self,
+        now: Mono,
+        current: impl IntoIterator<Item = Notice>,
+        unsettled: BTreeSet<PeerId>,
+    ) {
         self.first_at.get_or_insert(now);
         let mut before = std::mem::take(&mut self.present);
         for notice in current {
@@ -100,7 +105,7 @@ impl Sightings {
     }
 
     /// Returns the notices that the journal's recipient has not been sent yet, beginning with the worst problem.
-    pub fn due(&self, Journal(told): &Journal, now: Mono, unix: UnixTime) -> Vec<Notice> {
+    pub(crate) fn due(&self, Journal(told): &Journal, now: Mono, unix: UnixTime) -> Vec<Notice> {
         let is_recent = |notice: &&Notice| notice.is_open || unix.saturating_since(notice.at) < FLAP_MEMORY;
         let after = |last: &Notice| unix.max(last.at.plus(Duration::from_millis(1)));
         let mut due = vec![];

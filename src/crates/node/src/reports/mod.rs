@@ -4,11 +4,11 @@
 //! restricted members would learn the weaknesses of all others.
 
 mod common_end;
-pub mod courier;
+pub(crate) mod courier;
 mod endpoints;
-pub mod journal;
-pub mod report;
-pub mod saved;
+pub(crate) mod journal;
+pub(crate) mod report;
+pub(crate) mod saved;
 
 use super::{
     cluster::{Cluster, sites::Sites, view::HealthView},
@@ -47,7 +47,7 @@ use std::{
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the costly checks run while the database does not change.
 const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(60);
 const BATCHES_PER_CHECK: u32 = 10;

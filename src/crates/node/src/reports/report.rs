@@ -73,7 +73,7 @@ impl Problem {
     }
 
     /// Returns the check and the cause without its figures and times.
-    pub fn wording(&self) -> String {
+    pub(crate) fn wording(&self) -> String {
         let is_figure = |word: &&str| {
             let word = word.trim_matches(['(', ')', ',', ';', ':']);
             word.parse::<f64>().is_ok() || word.parse::<UnixTime>().is_ok()
@@ -141,7 +141,7 @@ impl Report {
     }
 
     /// Returns whether the reports differ in nothing but figures.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
         let [own, others] =
             [self, other].map(|report| report.problems.iter().map(|p| (p.severity, p.peer, p.wording())));
         own.eq(others) && (&self.uplinks, self.on_reserve) == (&other.uplinks, other.on_reserve)
@@ -159,10 +159,10 @@ fn clean(text: &mut String, max_bytes: usize) {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    pub fn problem(cause: &str) -> Problem {
+    pub(crate) fn problem(cause: &str) -> Problem {
         Problem {
             id: "uplink.state".into(),
             severity: Severity::Warn,

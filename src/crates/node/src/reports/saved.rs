@@ -14,14 +14,14 @@ use std::{
     },
 };
 
-pub struct Saved<T> {
+pub(crate) struct Saved<T> {
     path: PathBuf,
     value: Mutex<T>,
     is_dirty: AtomicBool,
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
-    pub fn open(path: PathBuf) -> Self {
+    pub(crate) fn open(path: PathBuf) -> Self {
         let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let value = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
@@ -33,23 +33,23 @@ impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
     }
 
     /// Locks the value without marking it as edited. A change is saved only by a flush after the next [`Self::edit`].
-    pub fn lock(&self) -> MutexGuard<'_, T> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         lock(&self.value)
     }
 
-    pub fn edit(&self) -> MutexGuard<'_, T> {
+    pub(crate) fn edit(&self) -> MutexGuard<'_, T> {
         let value = self.lock();
         self.mark_edited();
         value
     }
 
     /// Makes the next flush save what is changed under the lock that the caller holds.
-    pub fn mark_edited(&self) {
+    pub(crate) fn mark_edited(&self) {
         self.is_dirty.store(true, SeqCst);
     }
 
     /// Writes the file if there are unsaved edits. If that fails, the next call tries again.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let write = || {
             let (bytes, partial) = (serde_json::to_vec(&*self.lock())?, self.path.with_added_extension("new"));
             File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?.write_all(&bytes)?;

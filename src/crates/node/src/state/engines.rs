@@ -32,15 +32,15 @@ pub struct EngineHandle {
 }
 
 impl EngineHandle {
-    pub fn set_started(&self, engines: &dyn RunningEngines) {
+    pub(crate) fn set_started(&self, engines: &dyn RunningEngines) {
         *lock(&self.questions) = engines.questions();
     }
 
-    pub fn keep_retired(&self, engines: Box<dyn RunningEngines>) {
+    pub(crate) fn keep_retired(&self, engines: Box<dyn RunningEngines>) {
         *lock(&self.retired) = Some(engines);
     }
 
-    pub fn take_retired(&self) -> Option<Box<dyn RunningEngines>> {
+    pub(crate) fn take_retired(&self) -> Option<Box<dyn RunningEngines>> {
         lock(&self.retired).take()
     }
 
@@ -82,12 +82,12 @@ impl EngineHandle {
     }
 
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
-    pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
+    pub(crate) fn choice_for(&self, target: PeerId) -> Option<Choice> {
         self.questions()?.choice(target, TrafficClass::Normal)
     }
 
     /// Returns how long a target peer has left this agent's UDP packets without a response.
-    pub fn udp_silence(&self, target: PeerId) -> Duration {
+    pub(crate) fn udp_silence(&self, target: PeerId) -> Duration {
         match self.questions().and_then(|engines| engines.session(target)) {
             Some(session) => session.udp_silent_for.unwrap_or_default(),
             None => self.choice_for(target).map_or(Duration::ZERO, |choice| choice.unanswered),

@@ -70,11 +70,11 @@ impl LocalPeer {
         self.identity.borrow().clone()
     }
 
-    pub fn identity_watch(&self) -> watch::Receiver<Option<Arc<Identity>>> {
+    pub(crate) fn identity_watch(&self) -> watch::Receiver<Option<Arc<Identity>>> {
         self.identity.subscribe()
     }
 
-    pub fn set_identity(&self, identity: Option<Arc<Identity>>) {
+    pub(crate) fn set_identity(&self, identity: Option<Arc<Identity>>) {
         self.identity.send_replace(identity);
     }
 
@@ -88,7 +88,7 @@ impl LocalPeer {
     }
 
     /// Publishes a new entitlement, and returns the previous one.
-    pub fn set_entitlement(&self, entitlement: Option<Arc<Entitlement>>) -> Option<Arc<Entitlement>> {
+    pub(crate) fn set_entitlement(&self, entitlement: Option<Arc<Entitlement>>) -> Option<Arc<Entitlement>> {
         self.entitlement.send_replace(entitlement)
     }
 
@@ -100,13 +100,13 @@ impl LocalPeer {
 
     /// Takes the lock that lets only one membership change run at a time: a bootstrap, a license renewal, a new cluster
     /// or a departure.
-    pub async fn membership_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn membership_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.membership_lock.lock().await
     }
 
     /// Returns this peer's identity and entitlement. Fails before the bootstrap, and once this peer has begun to leave
     /// its cluster.
-    pub fn participant(&self) -> Result<Participant, StoreError> {
+    pub(crate) fn participant(&self) -> Result<Participant, StoreError> {
         let both = self.identity().zip(self.entitlement()).filter(|_| !self.is_leaving.load(Ordering::SeqCst));
         both.map(|(identity, entitlement)| Participant { identity, entitlement }).ok_or(StoreError::NotAMember)
     }
@@ -124,7 +124,7 @@ impl LocalPeer {
     }
 
     /// Returns the settings that this peer publishes in its own record.
-    pub fn own_settings(&self) -> OwnSettings {
+    pub(crate) fn own_settings(&self) -> OwnSettings {
         OwnSettings {
             endpoints: self.config.advertise_endpoints.clone(),
             data_ports: self.config.data_ports,
@@ -147,6 +147,6 @@ impl Ids {
     }
 }
 
-pub fn not_bootstrapped() -> Refused {
+pub(crate) fn not_bootstrapped() -> Refused {
     Refused::new(Code::NotBootstrapped, "agent is not bootstrapped")
 }

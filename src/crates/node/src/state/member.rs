@@ -34,7 +34,7 @@ impl SharedMember {
     }
 
     /// Wakes the gossip task, so that it polls the gossip state machine again.
-    pub fn wake_driver(&self) {
+    pub(crate) fn wake_driver(&self) {
         self.wake.notify_one();
     }
 
@@ -43,11 +43,11 @@ impl SharedMember {
     }
 
     /// Acquires the lock that a task must hold to write the gossip state machine's events to the store.
-    pub async fn commit_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn commit_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.commit_lock.lock().await
     }
 
-    pub fn batch_time(&self) -> std::time::Duration {
+    pub(crate) fn batch_time(&self) -> std::time::Duration {
         self.with(|member, _| member.gossip.batch_time()).unwrap_or_default()
     }
 
@@ -57,7 +57,7 @@ impl SharedMember {
 
     /// Returns a peer's status, and what the gossip state machine knows about the peer, such as its last heartbeat. The
     /// view is `None` for this agent itself, and for a peer whose handshake has not succeeded yet.
-    pub fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
+    pub(crate) fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
         let (view, of_handshake) = match self.lock().as_ref() {
             Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),
             None => (None, PeerStatus::Discovered),

@@ -3,11 +3,12 @@
 mod engines;
 mod local;
 mod member;
-pub mod peers;
+pub(crate) mod peers;
 
-pub use engines::EngineHandle;
-pub use local::{Ids, LocalPeer, Participant, not_bootstrapped};
-pub use member::SharedMember;
+pub(crate) use engines::EngineHandle;
+pub(crate) use local::{Ids, not_bootstrapped};
+pub(crate) use local::{LocalPeer, Participant};
+pub(crate) use member::SharedMember;
 
 use super::{
     events::{Events, audit::AuditLog},
@@ -26,7 +27,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// How long a background task of the agent waits before it retries a failed read or write of the store.
-pub const STORE_RETRY: Duration = Duration::from_secs(1);
+pub(crate) const STORE_RETRY: Duration = Duration::from_secs(1);
 
 /// The shared state from which the agent's components are built. Each constructor clones only the fields that its type
 /// uses.

@@ -35,7 +35,7 @@ impl Span {
     /// The upper limit of a span, because a peer ends a measurement after this time.
     const MAX: Duration = Duration::from_secs(10);
 
-    pub fn at(self, round_trip: Duration) -> Duration {
+    pub(crate) fn at(self, round_trip: Duration) -> Duration {
         (round_trip * self.round_trips).clamp(Duration::from_millis(self.at_least_ms), Self::MAX)
     }
 }
@@ -115,7 +115,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub fn new(suspected: Throttle, round_trip: Duration, occasion: Occasion) -> Self {
+    pub(crate) fn new(suspected: Throttle, round_trip: Duration, occasion: Occasion) -> Self {
         let is_recheck = occasion == Occasion::Recheck;
         Self {
             suspected,
@@ -130,14 +130,14 @@ impl Comparison {
     }
 
     /// Returns the transport over which the current step needs test data, and the highest rate in Mbit/s.
-    pub fn load(&self) -> (Transport, u32) {
+    pub(crate) fn load(&self) -> (Transport, u32) {
         let transport = if self.step == Step::Saturate { Transport::Kcp } else { Transport::Tcp };
         (transport, (LOAD * self.rate() * 8e-6).ceil() as u32)
     }
 
     /// Returns the transport of the next step, if it is worth connecting ahead. Only a first comparison is urgent,
     /// because new flows are slow until it has ended.
-    pub fn next_transport(&self) -> Option<Transport> {
+    pub(crate) fn next_transport(&self) -> Option<Transport> {
         match self.step {
             Step::Screen => Some(Transport::Kcp),
             Step::Saturate if !self.is_recheck => Some(Transport::Tcp),
@@ -146,7 +146,7 @@ impl Comparison {
     }
 
     /// Handles a sample that was taken while the current step's test transfer runs. Returns `None` if it must go on.
-    pub fn handle_sample(&mut self, sample: Sample) -> Option<Progress> {
+    pub(crate) fn handle_sample(&mut self, sample: Sample) -> Option<Progress> {
         if self.window.back().is_some_and(|last| sample.kcp < last.kcp) {
             // The kcp session has been replaced.
             return Some(Progress::Done(Outcome::Failed));

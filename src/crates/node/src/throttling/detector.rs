@@ -125,16 +125,16 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    pub fn throttle(&self) -> Option<Throttle> {
+    pub(crate) fn throttle(&self) -> Option<Throttle> {
         self.throttle
     }
 
     /// Returns whether `kcp` carries a transfer, during which the detector needs fresh RTTs of TCP.
-    pub fn sees_transfer(&self) -> bool {
+    pub(crate) fn sees_transfer(&self) -> bool {
         self.sees_transfer
     }
 
-    pub fn handle_tcp_round_trip(&mut self, sample: Duration) {
+    pub(crate) fn handle_tcp_round_trip(&mut self, sample: Duration) {
         self.lowest_tcp_round_trip = Some(self.lowest_tcp_round_trip.map_or(sample, |lowest| lowest.min(sample)));
         self.tcp_round_trips.push_front(sample);
         self.tcp_round_trips.truncate(SAMPLES_MIN);
@@ -147,7 +147,7 @@ impl Detector {
 
     /// Handles the bytes delivered from the target peer and to it, and returns a comparison if one is due. `allowed` is
     /// the rate in bytes per second that the bandwidth limits of the services allow.
-    pub fn handle_sample(&mut self, now: Mono, delivered: [Delivered; 2], allowed: f64) -> Option<Comparison> {
+    pub(crate) fn handle_sample(&mut self, now: Mono, delivered: [Delivered; 2], allowed: f64) -> Option<Comparison> {
         let round_trip = delivered[0].round_trip;
         let kcp_bytes = delivered[0].kcp + delivered[1].kcp;
         self.sees_transfer = std::mem::replace(&mut self.kcp_bytes, kcp_bytes).abs_diff(kcp_bytes) >= TRANSFER_BYTES;
@@ -175,12 +175,12 @@ impl Detector {
     }
 
     /// Discards the recent samples, because test data or a gap has made them useless.
-    pub fn handle_interruption(&mut self) {
+    pub(crate) fn handle_interruption(&mut self) {
         self.sees_transfer = false;
         self.directions.iter_mut().for_each(Direction::forget_samples);
     }
 
-    pub fn handle_outcome(&mut self, now: Mono, suspected: Throttle, outcome: Outcome) {
+    pub(crate) fn handle_outcome(&mut self, now: Mono, suspected: Throttle, outcome: Outcome) {
         self.handle_interruption();
         let direction = &mut self.directions[usize::from(suspected.to_target)];
         match (outcome, self.throttle) {

@@ -35,7 +35,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit for starting a test transfer.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub struct ThrottleWatcher {
+pub(crate) struct ThrottleWatcher {
     clock: Arc<dyn Clock>,
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
@@ -44,7 +44,7 @@ pub struct ThrottleWatcher {
 }
 
 impl ThrottleWatcher {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, perf: &Arc<PerfRunner>) -> Arc<Self> {
+    pub(crate) fn new(shared: &Shared, reachability: &Arc<Reachability>, perf: &Arc<PerfRunner>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             local: shared.local.clone(),
@@ -55,7 +55,7 @@ impl ThrottleWatcher {
     }
 
     /// Watches the target peers of this agent's `auto` services, and compares the transports to one at a time.
-    pub async fn drive_throttling(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_throttling(self: Arc<Self>, stop: CancellationToken) {
         stop.run_until_cancelled(self.watch()).await;
     }
 

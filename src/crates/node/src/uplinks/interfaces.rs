@@ -46,7 +46,7 @@ impl Interfaces {
         named.or_else(|| configured.find(owns)).map(|interface| interface.name.as_str())
     }
 
-    pub fn is_logical(&self, name: &str) -> bool {
+    pub(crate) fn is_logical(&self, name: &str) -> bool {
         self.logical.iter().any(|interface| interface.name == name)
     }
 

@@ -137,7 +137,7 @@ impl Uplinks {
     }
 
     /// Watches the uplinks until the agent stops, and then saves their counts.
-    pub async fn drive_uplinks(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_uplinks(self: Arc<Self>, stop: CancellationToken) {
         let watch = async {
             loop {
                 self.changed.notified().await;

@@ -47,7 +47,7 @@ pub(super) struct Trials {
 impl Trials {
     /// Returns the trial that is due now, if any. `overdue` lists the peers that do not respond, and `has_failed` says whether a
     /// connection through the preferred uplink has failed.
-    pub fn poll(&mut self, now: Mono, overdue: BTreeSet<PeerId>, has_failed: bool) -> Option<Trial> {
+    pub(crate) fn poll(&mut self, now: Mono, overdue: BTreeSet<PeerId>, has_failed: bool) -> Option<Trial> {
         let is_news = has_failed || !overdue.is_subset(&self.overdue);
         self.doubted_at = if is_news { Some(now) } else { self.doubted_at.filter(|_| !overdue.is_empty()) };
         self.overdue = overdue;
@@ -61,7 +61,7 @@ impl Trials {
         })
     }
 
-    pub fn on_success(&mut self) {
+    pub(crate) fn on_success(&mut self) {
         self.doubted_at = None;
     }
 }

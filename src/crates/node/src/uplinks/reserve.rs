@@ -14,7 +14,7 @@ pub(super) struct Ration(Option<(Mono, u64)>);
 
 impl Ration {
     /// Begins a new period if one is due, and returns the start of the current period unless its ration is used up.
-    pub fn poll(&mut self, now: Mono, carried: u64) -> Option<Mono> {
+    pub(crate) fn poll(&mut self, now: Mono, carried: u64) -> Option<Mono> {
         self.0.take_if(|(since, _)| now - *since >= PERIOD);
         let (since, before) = *self.0.get_or_insert((now, carried));
         (now - since < OPEN_AT_LEAST || carried.saturating_sub(before) < PERIOD_BYTES).then_some(since)

@@ -81,7 +81,7 @@ impl UplinkStatus {
         (self.named.role, self.named.is_metered())
     }
 
-    pub fn read_sessions<'a>(&mut self, reports: impl Iterator<Item = &'a SessionReport> + Clone) {
+    pub(crate) fn read_sessions<'a>(&mut self, reports: impl Iterator<Item = &'a SessionReport> + Clone) {
         let slot = self.named.slot;
         let each = || reports.clone().filter_map(|report| report.uplinks.get(usize::from(slot)));
         self.paths = UplinkPaths {
@@ -248,7 +248,7 @@ impl UplinkStatus {
     }
 
     /// Warns that the allowance is running out. The warning remains after it has run out, or it would be reported as resolved.
-    pub fn allowance_warning(&self, largest_clients: impl FnOnce() -> Vec<String>) -> Option<Finding> {
+    pub(crate) fn allowance_warning(&self, largest_clients: impl FnOnce() -> Vec<String>) -> Option<Finding> {
         let allowance =
             self.named.allowance_bytes.filter(|bytes| self.tally.bytes >= bytes * ALLOWANCE_WARN_PERCENT / 100)?;
         let (name, size) = (&self.named.name, allowance_text(allowance));

@@ -6,7 +6,7 @@ use arctic_core::model::{Account, Accounts, CollectMap, InterfaceId, Path, PeerI
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub struct Attribution {
+pub(crate) struct Attribution {
     /// The sessions' counters at the last sample.
     counted: BTreeMap<PeerId, BTreeMap<InterfaceId, u64>>,
     /// The bytes of each peer by uplink, in the last sample that had any.
@@ -14,7 +14,7 @@ pub struct Attribution {
 }
 
 impl Attribution {
-    pub fn divide(
+    pub(crate) fn divide(
         &mut self,
         accounts: Accounts,
         used: &UsageByPeer,

@@ -19,7 +19,7 @@ struct Counted {
 
 impl UsageRecord {
     /// Adds all that `stream` carries from now on to `account`.
-    pub fn count_stream(self: &Arc<Self>, account: Account, stream: &mut BoxStream) {
+    pub(crate) fn count_stream(self: &Arc<Self>, account: Account, stream: &mut BoxStream) {
         let inner = std::mem::replace(stream, Box::new(empty()));
         *stream = Box::new(Counted { stream: inner, account, record: self.clone() });
     }

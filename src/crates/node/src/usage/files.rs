@@ -21,7 +21,7 @@ const TALLIES: &str = "uplinks.json";
 pub(super) struct Files(pub PathBuf);
 
 impl Files {
-    pub fn hours(&self) -> BTreeSet<u64> {
+    pub(crate) fn hours(&self) -> BTreeSet<u64> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| entry.file_name().to_str()?.strip_suffix(SUFFIX)?.parse::<u32>().ok())
@@ -33,7 +33,7 @@ impl Files {
         self.0.join(format!("{hour}{SUFFIX}"))
     }
 
-    pub fn read(&self, hour: u64) -> Period {
+    pub(crate) fn read(&self, hour: u64) -> Period {
         let read = File::open(self.path(hour))
             .and_then(|file| Ok(serde_json::from_reader(BufReader::new(GzDecoder::new(file)))?));
         read.unwrap_or_else(|error| {
@@ -44,7 +44,7 @@ impl Files {
         })
     }
 
-    pub fn add(&self, hour: u64, more: &Period) -> io::Result<()> {
+    pub(crate) fn add(&self, hour: u64, more: &Period) -> io::Result<()> {
         let (_lock, hours) = (self.lock()?, self.hours());
         let hour = if hour < PLAUSIBLE_FROM { hours.last().map_or(hour, |last| hour.max(*last)) } else { hour };
         let (mut period, mut count) = (self.read(hour), ACCOUNTS_MAX);
@@ -71,11 +71,11 @@ impl Files {
     }
 
     /// Returns the saved counters of the uplinks. If the file is lost, only the bytes sent while no agent ran go uncounted.
-    pub fn tallies(&self) -> BTreeMap<String, Tally> {
+    pub(crate) fn tallies(&self) -> BTreeMap<String, Tally> {
         fs::read(self.0.join(TALLIES)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }
 
-    pub fn set_tallies(&self, tallies: &BTreeMap<String, Tally>) -> io::Result<()> {
+    pub(crate) fn set_tallies(&self, tallies: &BTreeMap<String, Tally>) -> io::Result<()> {
         let _lock = self.lock()?;
         self.replace(self.0.join(TALLIES), &serde_json::to_vec(tallies)?)
     }

@@ -99,7 +99,7 @@ impl UsageRecord {
         }
     }
 
-    pub fn hide_clients(&self) {
+    pub(crate) fn hide_clients(&self) {
         self.hides_clients.store(true, Relaxed);
     }
 
@@ -169,7 +169,7 @@ impl UsageRecord {
         summary.finish()
     }
 
-    pub fn largest_clients(&self, uplink: &str, since: UnixTime) -> Vec<String> {
+    pub(crate) fn largest_clients(&self, uplink: &str, since: UnixTime) -> Vec<String> {
         let filter = Account { uplink: Some(uplink.to_owned()), ..Account::default() };
         let UsageAnswer { groups, .. } =
             self.query(&UsageQuery { since, until: UnixTime::MAX, by: vec![Dimension::Client], filter, limit: 3 });

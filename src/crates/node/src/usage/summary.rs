@@ -47,11 +47,11 @@ pub(super) struct Summary<'a> {
 }
 
 impl<'a> Summary<'a> {
-    pub fn new(query: &'a UsageQuery) -> Self {
+    pub(crate) fn new(query: &'a UsageQuery) -> Self {
         Self { query, groups: BTreeMap::new(), is_lower_bound: false, counts_bypass: true }
     }
 
-    pub fn add(&mut self, hour: u64, Period { accounts, wire, totals }: &Period) {
+    pub(crate) fn add(&mut self, hour: u64, Period { accounts, wire, totals }: &Period) {
         self.counts_bypass &= !totals.is_empty();
         let used = accounts.iter().map(|(account, _)| account.uplink.as_deref().unwrap_or_default());
         for name in BTreeSet::from_iter(used.chain(wire.keys().chain(totals.keys()).map(String::as_str))) {
@@ -149,7 +149,7 @@ impl<'a> Summary<'a> {
         }
     }
 
-    pub fn finish(mut self) -> UsageAnswer {
+    pub(crate) fn finish(mut self) -> UsageAnswer {
         self.keep_largest(self.query.limit);
         let mut all = self.take_by_size();
         all.order_by_key(|group| (group.time, group.kind));

@@ -24,7 +24,7 @@ fn main_routes(routing: &HostRouting) -> impl Iterator<Item = &HostRoute> {
 }
 
 /// Returns the interfaces by which a host without a default route reaches its peers.
-pub async fn read_ways_out(kernel: &dyn Kernel, routing: &HostRouting, desired: &Desired) -> BTreeSet<u32> {
+pub(crate) async fn read_ways_out(kernel: &dyn Kernel, routing: &HostRouting, desired: &Desired) -> BTreeSet<u32> {
     let defaults = Vec::from_iter(main_routes(routing).filter(|route| is_default_route(route.network)));
     let mut ways_out = BTreeSet::new();
     for (ip, _) in Vec::from_iter(peer_addresses(desired)) {

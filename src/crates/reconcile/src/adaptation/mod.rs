@@ -60,14 +60,14 @@ pub(super) struct SurroundingsQuery {
 }
 
 impl SurroundingsQuery {
-    pub fn of(desired: &Desired) -> Self {
+    pub(crate) fn of(desired: &Desired) -> Self {
         let (uplinks, public_addresses) = (desired.uplinks.clone(), desired.public_addresses.clone());
         Self { has_default_routes: !desired.default_routes.is_empty(), uplinks, public_addresses }
     }
 }
 
 impl Surroundings {
-    pub async fn read(kernel: &dyn Kernel, query: &SurroundingsQuery) -> Result<Self, KernelError> {
+    pub(crate) async fn read(kernel: &dyn Kernel, query: &SurroundingsQuery) -> Result<Self, KernelError> {
         let mut found = Self {
             has_flowtable: kernel.has_flowtable().await?,
             outer_packets: kernel.read_outer_packets().await?,

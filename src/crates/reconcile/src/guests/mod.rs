@@ -46,7 +46,7 @@ pub(super) fn client_networks(gateway: &Gateway) -> Vec<ClientNetwork> {
 
 impl ClientNetwork {
     /// Returns the active route for everything that covers this network, unless a direct route exempts it.
-    pub fn default_route<'a>(&self, desired: &Desired, routes: &'a [Capture]) -> Option<&'a Capture> {
+    pub(crate) fn default_route<'a>(&self, desired: &Desired, routes: &'a [Capture]) -> Option<&'a Capture> {
         let covers = |route: &&Capture| {
             desired.is_default(route)
                 && route.source.or(route.dest).is_some_and(|source| source.contains(&self.network))
@@ -54,11 +54,11 @@ impl ClientNetwork {
         routes.iter().find(covers).filter(|_| !desired.is_direct(self.network))
     }
 
-    pub fn selector(&self) -> Selector {
+    pub(crate) fn selector(&self) -> Selector {
         Selector { source: Some(self.network), interface: Some(self.interface.clone()), ..Selector::default() }
     }
 
-    pub fn exempt_finding(&self) -> Finding {
+    pub(crate) fn exempt_finding(&self) -> Finding {
         self.finding(&format!("the Internet traffic of {} bypasses Arctic", self.network))
     }
 
@@ -93,23 +93,28 @@ pub(super) struct Guests {
 }
 
 impl Guests {
-    pub fn new(store: Option<Store>) -> Self {
+    pub(crate) fn new(store: Option<Store>) -> Self {
         let (admitted, admissions) = watch::channel(vec![]);
         Self { store, list: None, is_saved: true, subjects: watch::Sender::default(), admitted, admissions }
     }
 
     /// Returns the task that probes the firewall after it has changed.
-    pub fn task(&self, kernel: Arc<dyn Kernel>, findings: Findings) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn task(&self, kernel: Arc<dyn Kernel>, findings: Findings) -> impl Future<Output = ()> + use<> {
         watcher::run(kernel, self.subjects.subscribe(), self.admitted.clone(), findings)
     }
 
     /// Waits until the firewall has admitted a guest. This is cancel-safe.
-    pub async fn joined(&mut self) {
+    pub(crate) async fn joined(&mut self) {
         change_of(&mut self.admissions).await;
     }
 
     /// Decides the guests of new routes, removes those that have joined, and returns the networks that are exempt now.
-    pub async fn settle(&mut self, kernel: &dyn Kernel, observed: &Observed, report: &Report) -> Vec<ClientNetwork> {
+    pub(crate) async fn settle(
+        &mut self,
+        kernel: &dyn Kernel,
+        observed: &Observed,
+        report: &Report,
+    ) -> Vec<ClientNetwork> {
         if self.list.is_none() {
             let stored = self.store.as_ref().map_or(Ok(GuestList::default()), |store| store.read(|v| v.guests()));
             self.list =
@@ -152,7 +157,7 @@ impl Guests {
     }
 
     /// Tells the watcher which networks the installed routes for everything cover.
-    pub fn follow(&self, observed: &Observed, ruleset: &Ruleset) {
+    pub(crate) fn follow(&self, observed: &Observed, ruleset: &Ruleset) {
         let subject = |client: &ClientNetwork| {
             let route = client.default_route(&observed.desired, &ruleset.captures)?;
             let is_as_packets = ruleset.tcp_as_packets.contains(&route.service);

@@ -36,7 +36,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    pub fn of(tunnel: bool, uplink: bool) -> Self {
+    pub(crate) fn of(tunnel: bool, uplink: bool) -> Self {
         match (tunnel, uplink) {
             (true, _) => Self::Tunnel,
             (false, true) => Self::OnlyUplink,
@@ -62,7 +62,7 @@ pub(super) struct Subject {
 
 impl Subject {
     /// Returns the hook in which the firewall judges a captured SYN.
-    pub fn hook(&self) -> Hook {
+    pub(crate) fn hook(&self) -> Hook {
         if self.device.is_some() { Hook::Forward } else { Hook::Input }
     }
 
@@ -70,7 +70,7 @@ impl Subject {
         stranger(Family::of(self.sender)).addr()
     }
 
-    pub async fn probe(&self, observer: &dyn FirewallObserver) -> Result<Access, KernelError> {
+    pub(crate) async fn probe(&self, observer: &dyn FirewallObserver) -> Result<Access, KernelError> {
         let tracer = observer.start_trace(self.table(), self.mask).await?;
         let access = async {
             let tunnel = self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_TUNNEL).await?

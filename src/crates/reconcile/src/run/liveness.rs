@@ -30,21 +30,21 @@ struct Shared {
 }
 
 impl Liveness {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let shared = Arc::new(Shared::default());
         Self { lapses: shared.lapses.subscribe(), shared }
     }
 
-    pub fn set_needed(&self, is_needed: bool) {
+    pub(crate) fn set_needed(&self, is_needed: bool) {
         self.shared.is_needed.store(is_needed, Relaxed);
     }
 
-    pub async fn renew_now(&self, kernel: &dyn Kernel) {
+    pub(crate) async fn renew_now(&self, kernel: &dyn Kernel) {
         self.shared.renew(kernel).await;
     }
 
     /// Returns the task that renews the element once in each `period`.
-    pub fn task(&self, kernel: Arc<dyn Kernel>, period: Duration) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn task(&self, kernel: Arc<dyn Kernel>, period: Duration) -> impl Future<Output = ()> + use<> {
         let shared = self.shared.clone();
         async move {
             let mut ticks = interval(period.max(Duration::from_millis(1)));
@@ -68,7 +68,7 @@ impl Liveness {
     }
 
     /// Waits until a renewal has come so late that the element had expired. This is cancel-safe.
-    pub async fn lapse(&mut self) {
+    pub(crate) async fn lapse(&mut self) {
         change_of(&mut self.lapses).await;
     }
 }

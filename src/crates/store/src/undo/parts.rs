@@ -46,7 +46,7 @@ pub(super) struct Difference {
 
 impl Difference {
     /// Returns whether the difference could make this host unreachable. A withdrawn offer only ends what others capture.
-    pub fn can_cut_off(&self) -> bool {
+    pub(crate) fn can_cut_off(&self) -> bool {
         !(matches!(self.part, Part::Offer(_)) && self.after.is_null())
     }
 }

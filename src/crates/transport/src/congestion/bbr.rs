@@ -96,7 +96,7 @@ pub(super) struct Bbr {
 }
 
 impl Bbr {
-    pub fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
         Self {
             state: State::Startup { full_bw: 0.0, full_bw_count: 0 },
             entered_at: now,
@@ -115,7 +115,7 @@ impl Bbr {
     }
 
     /// Returns to Startup, which resumes from the last measured rate as if an earlier session had saved it.
-    pub fn restart(&mut self, now: Mono) {
+    pub(crate) fn restart(&mut self, now: Mono) {
         let before = std::mem::replace(self, Self::new(now, self.base_rtt.get(), self.saved_rate));
         self.random_loss = before.random_loss;
         self.queue = before.queue;
@@ -123,13 +123,13 @@ impl Bbr {
     }
 
     /// Returns to Startup and discards the saved rate, which is too low because the low-delay loop was limiting the sender.
-    pub fn start_afresh(&mut self, now: Mono) {
+    pub(crate) fn start_afresh(&mut self, now: Mono) {
         self.saved_rate = None;
         self.restart(now);
     }
 
     /// Returns to Startup if the saved rate has not been confirmed for too long, and returns whether it did.
-    pub fn expire(&mut self, now: Mono) -> bool {
+    pub(crate) fn expire(&mut self, now: Mono) -> bool {
         let relied_on = self.saved_rate.or_else(|| self.resume.as_ref()?.estimate());
         let is_expired = relied_on.is_some_and(|rate| now >= rate.expires);
         if is_expired {
@@ -142,32 +142,32 @@ impl Bbr {
     }
 
     /// Returns whether an overflowing queue limits the data in flight.
-    pub fn is_bounded(&self) -> bool {
+    pub(crate) fn is_bounded(&self) -> bool {
         self.overflow.bound().is_some()
     }
 
-    pub fn saved_rate(&self) -> Option<SavedRate> {
+    pub(crate) fn saved_rate(&self) -> Option<SavedRate> {
         self.saved_rate
     }
 
-    pub fn max_bw(&self) -> f64 {
+    pub(crate) fn max_bw(&self) -> f64 {
         self.max_bw.get()
     }
 
-    pub fn expected_bw(&self) -> f64 {
+    pub(crate) fn expected_bw(&self) -> f64 {
         let estimate = self.resume.as_ref().and_then(Resume::estimate);
         estimate.map_or(0.0, |estimate| estimate.bytes_per_second).max(self.max_bw())
     }
 
     /// Returns the path's rate once Startup has found it, or has a good estimate of it.
-    pub fn known_rate(&self) -> Option<f64> {
+    pub(crate) fn known_rate(&self) -> Option<f64> {
         match self.state {
             State::Startup { .. } => self.resume.as_ref()?.full_rate(),
             _ => Some(self.send_rate()),
         }
     }
 
-    pub fn loss_for_parity(&self) -> Option<f64> {
+    pub(crate) fn loss_for_parity(&self) -> Option<f64> {
         self.random_loss.for_parity()
     }
 
@@ -199,7 +199,7 @@ impl Bbr {
         self.send_rate() * self.rtt().as_secs_f64() + PACKET_BYTES
     }
 
-    pub fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self) -> Limits {
         // The sender never stops, however low the estimate has fallen.
         let rate = self.send_rate().max(QUANTUM / self.rtt().as_secs_f64().max(0.1));
         let bdp = self.bdp();
@@ -239,7 +239,7 @@ impl Bbr {
     }
 
     /// Returns whether the sender is now well below the path's rate, so that it causes no loss.
-    pub fn is_below_rate(&self, is_app_limited: bool, in_flight: u64) -> bool {
+    pub(crate) fn is_below_rate(&self, is_app_limited: bool, in_flight: u64) -> bool {
         let is_down = matches!(self.state, State::ProbeBwDown { .. });
         (is_down && self.mean_bw >= BELOW_RATE_SHARE * self.max_bw()) || (is_app_limited && self.is_idle(in_flight))
     }
@@ -249,33 +249,33 @@ impl Bbr {
     }
 
     /// Records a sent packet, and returns whether it is sent in ProbeRtt and so measures the base RTT.
-    pub fn on_sent(&mut self, now: Mono) -> bool {
+    pub(crate) fn on_sent(&mut self, now: Mono) -> bool {
         let State::ProbeRtt { first_sent_at, packets, .. } = &mut self.state else { return false };
         first_sent_at.get_or_insert(now);
         *packets += 1;
         true
     }
 
-    pub fn has_download(&self) -> bool {
+    pub(crate) fn has_download(&self) -> bool {
         self.round.has_download
     }
 
-    pub fn on_download(&mut self) {
+    pub(crate) fn on_download(&mut self) {
         self.round.has_download = true;
     }
 
     /// Adds `tally` to the counts of acknowledged and lost packets. `packet` tells whether they were sent below the path's rate.
-    pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
+    pub(crate) fn count(&mut self, packet: &SentPacket, tally: Tally) {
         self.round.count(packet, tally);
         self.queue.count(tally);
     }
 
-    pub fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
+    pub(crate) fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
         self.round.on_acked(now - packet.at);
         self.base_rtt.on_acked(now, packet);
     }
 
-    pub fn on_ack_frame(&mut self, ack: &Ack) {
+    pub(crate) fn on_ack_frame(&mut self, ack: &Ack) {
         let is_app_limited = ack.newest.delivery.is_app_limited;
         self.round.on_ack_frame(ack);
         self.queue.on_ack_frame(ack);

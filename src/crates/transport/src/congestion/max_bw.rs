@@ -38,21 +38,21 @@ pub(super) struct MaxBandwidth {
 
 impl MaxBandwidth {
     /// Returns an estimate that starts at `rate`.
-    pub fn starting_at(now: Mono, rate: f64) -> Self {
+    pub(crate) fn starting_at(now: Mono, rate: f64) -> Self {
         let only = || MaxFilter([Sample { round: 0, at: now, rate }].into());
         Self { peak: only(), sustained: only(), estimate: rate, ..Self::default() }
     }
 
     /// Returns the rate, or zero before the first sample.
-    pub fn get(&self) -> f64 {
+    pub(crate) fn get(&self) -> f64 {
         self.estimate
     }
 
-    pub fn rounds(&self) -> u64 {
+    pub(crate) fn rounds(&self) -> u64 {
         self.round
     }
 
-    pub fn on_round(&mut self, is_app_limited: bool) {
+    pub(crate) fn on_round(&mut self, is_app_limited: bool) {
         let sustained = std::mem::take(&mut self.this_round);
         if !is_app_limited {
             self.recent_rounds[self.round as usize % RECENT_ROUNDS] = sustained;
@@ -60,7 +60,7 @@ impl MaxBandwidth {
         }
     }
 
-    pub fn on_ack_frame(&mut self, ack: &Ack, base_rtt: Duration) {
+    pub(crate) fn on_ack_frame(&mut self, ack: &Ack, base_rtt: Duration) {
         let (Some(rate), sent_at) = (ack.sample, ack.newest.at) else { return };
         let span = base_rtt.mul_f64(SUSTAINED_RTT_SHARE);
         while self.latest.pop_back_if(|(_, older)| *older >= rate).is_some() {}

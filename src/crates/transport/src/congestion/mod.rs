@@ -124,7 +124,7 @@ pub(crate) struct CongestionController {
 }
 
 impl CongestionController {
-    pub fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
         let mut controller = Self {
             rtt: RttEstimator::new(now, rtt),
             sampler: RateSampler::new(now),
@@ -148,7 +148,7 @@ impl CongestionController {
     }
 
     /// Returns to Startup after an outage. It does nothing behind an overflowing queue, where Startup would add to the congestion.
-    pub fn restart(&mut self, now: Mono) {
+    pub(crate) fn restart(&mut self, now: Mono) {
         if !self.bbr.is_bounded() {
             self.bbr.restart(now);
             self.mode.leave_low_delay();
@@ -156,7 +156,7 @@ impl CongestionController {
         }
     }
 
-    pub fn report(&self) -> Congestion {
+    pub(crate) fn report(&self) -> Congestion {
         let pacer::Limits { rate, window, bound, .. } = self.pacer.limits;
         Congestion {
             mode: self.mode.report(&self.bbr),
@@ -166,44 +166,44 @@ impl CongestionController {
     }
 
     /// Returns the path's rate for later sessions, once the path has been full.
-    pub fn saved_rate(&self) -> Option<SavedRate> {
+    pub(crate) fn saved_rate(&self) -> Option<SavedRate> {
         self.bbr.saved_rate()
     }
 
     /// Returns the bytes that the path has been seen to deliver in `time`.
-    pub fn delivered_within(&self, time: Duration) -> u64 {
+    pub(crate) fn delivered_within(&self, time: Duration) -> u64 {
         (self.bbr.max_bw() * time.as_secs_f64()) as u64
     }
 
     /// Returns the bytes that the path is expected to deliver in `time`, also if that rate is not confirmed yet.
-    pub fn expected_within(&self, time: Duration) -> u64 {
+    pub(crate) fn expected_within(&self, time: Duration) -> u64 {
         (self.bbr.expected_bw() * time.as_secs_f64()) as u64
     }
 
     /// Returns the share of lost packets against which parity should protect, once that is known.
-    pub fn loss_for_parity(&self) -> Option<f64> {
+    pub(crate) fn loss_for_parity(&self) -> Option<f64> {
         self.bbr.loss_for_parity()
     }
 
     /// Returns when the pacer lets the next packet leave.
-    pub fn next_send(&self) -> Mono {
+    pub(crate) fn next_send(&self) -> Mono {
         self.pacer.next_send()
     }
 
-    pub fn may_send(&self, now: Mono) -> bool {
+    pub(crate) fn may_send(&self, now: Mono) -> bool {
         self.next_send() <= now && self.has_room()
     }
 
     /// Returns whether the window has room, and the pacer is at most one packet away from sending.
-    pub fn may_send_early(&self, now: Mono) -> bool {
+    pub(crate) fn may_send_early(&self, now: Mono) -> bool {
         self.has_room() && self.next_send() <= now + self.pacer.packet_time()
     }
 
-    pub fn in_flight(&self) -> u64 {
+    pub(crate) fn in_flight(&self) -> u64 {
         self.in_flight
     }
 
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.pacer.has_room(self.in_window())
     }
 
@@ -213,7 +213,7 @@ impl CongestionController {
     }
 
     /// Exempts the next packet, which belongs to a call, from the congestion window and the pacer.
-    pub fn spare_next(&mut self) {
+    pub(crate) fn spare_next(&mut self) {
         self.is_exempt = true;
     }
 
@@ -224,7 +224,7 @@ impl CongestionController {
 
     /// Sets whether the next packets bypass the window and the pacer. They do not use up the pacing rate, and their delivery
     /// rate samples count as application-limited.
-    pub fn set_exempt(&mut self, is_exempt: bool) {
+    pub(crate) fn set_exempt(&mut self, is_exempt: bool) {
         self.is_exempt = is_exempt;
         if is_exempt {
             self.pacer.is_paced = false;
@@ -232,7 +232,7 @@ impl CongestionController {
         }
     }
 
-    pub fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
+    pub(crate) fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
         if self.bbr.expire(now) || self.mode.ends_drain(now) {
             self.update_pacer();
         }
@@ -269,7 +269,7 @@ impl CongestionController {
     }
 
     /// Records that the session has nothing to send. If the window has room, the next rate samples are application-limited.
-    pub fn on_app_limited(&mut self) {
+    pub(crate) fn on_app_limited(&mut self) {
         self.pacer.is_paced = false;
         if self.has_room() {
             self.sampler.on_app_limited(self.in_flight);
@@ -277,17 +277,17 @@ impl CongestionController {
     }
 
     /// Records that the next packet belongs to a download inside UDP.
-    pub fn on_download(&mut self) {
+    pub(crate) fn on_download(&mut self) {
         self.bbr.on_download();
     }
 
     /// Records the class of data that the path carries.
-    pub fn on_class(&mut self, class: TrafficClass, bytes: usize) {
+    pub(crate) fn on_class(&mut self, class: TrafficClass, bytes: usize) {
         self.ceiling.background.on_sent(class, bytes);
     }
 
     /// Returns whether the path leaves part of its line to traffic that does not pass through the sessions.
-    pub fn gives_way(&self) -> bool {
+    pub(crate) fn gives_way(&self) -> bool {
         self.gives_way
     }
 
@@ -296,7 +296,7 @@ impl CongestionController {
         self.ceiling.count(tally);
     }
 
-    pub fn on_lost(&mut self, packet: &SentPacket) {
+    pub(crate) fn on_lost(&mut self, packet: &SentPacket) {
         self.leave_flight(packet);
         if !packet.is_mtu_probe {
             self.mode.loss.on_lost(1);
@@ -305,7 +305,7 @@ impl CongestionController {
     }
 
     /// Records one newly acknowledged packet. `was_lost` is true if it had been declared lost, in which case that loss is undone.
-    pub fn on_acked(&mut self, now: Mono, packet: &SentPacket, was_lost: bool) {
+    pub(crate) fn on_acked(&mut self, now: Mono, packet: &SentPacket, was_lost: bool) {
         if !was_lost {
             self.leave_flight(packet);
             self.count(packet, Tally { packets: 1.0, lost: 0.0 });
@@ -325,7 +325,7 @@ impl CongestionController {
     }
 
     /// Records the feedback of the next ACK frame. `own` and `other_kbytes` are the traffic on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: CrossTraffic, other_kbytes: u32) {
+    pub(crate) fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: CrossTraffic, other_kbytes: u32) {
         // Each peer that has a transfer makes room for its part of the other traffic.
         let part = |kbytes: u32, uplink: CrossTraffic| kbytes / u32::from(uplink.peers.max(1));
         self.other_kbytes = [part(other_kbytes, own), part(feedback.other_kbytes, feedback.cross_traffic)];
@@ -333,33 +333,33 @@ impl CongestionController {
     }
 
     /// Records that an ACK frame's highest packet is newly acknowledged.
-    pub fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
+    pub(crate) fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
         self.mode.on_highest_acked(now, packet);
     }
 
     /// Returns and clears the flag that asks for all peers on this path's uplinks to keep the overloaded queue short.
-    pub fn take_crowded(&mut self) -> bool {
+    pub(crate) fn take_crowded(&mut self) -> bool {
         std::mem::take(&mut self.mode.finds_crowd)
     }
 
     /// Returns the other traffic at both ends of the path, as of the latest ACK frame.
-    pub fn cross_traffic(&self) -> CrossTraffic {
+    pub(crate) fn cross_traffic(&self) -> CrossTraffic {
         self.mode.cross_traffic
     }
 
     /// Returns how long the latest packet waited on its way to the peer.
-    pub fn queue_delay(&self) -> Duration {
+    pub(crate) fn queue_delay(&self) -> Duration {
         self.rtt.latest().saturating_sub(self.rtt.min()).min(self.mode.one_way.latest_queue().unwrap_or(Duration::MAX))
     }
 
     /// Returns whether the delay towards the peer is higher than the path's jitter explains.
-    pub fn has_standing_queue(&self) -> bool {
+    pub(crate) fn has_standing_queue(&self) -> bool {
         self.mode.one_way.reading().standing_for > 0.0
     }
 
     /// Updates the estimates after all packets of an ACK frame have been recorded. The peer held the frame back for
     /// `delay`. It rebuilt `rebuilt` of the `packets` from parity, so the path lost those and did not deliver them.
-    pub fn on_ack_frame(&mut self, now: Mono, delay: Duration, packets: u64, rebuilt: u64) {
+    pub(crate) fn on_ack_frame(&mut self, now: Mono, delay: Duration, packets: u64, rebuilt: u64) {
         let Some((mut newest, bytes)) = self.newly_acked.take() else { return };
         let rebuilt = rebuilt.min(packets);
         self.count(&newest, Tally { packets: 0.0, lost: rebuilt as f64 });

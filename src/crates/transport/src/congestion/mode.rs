@@ -54,26 +54,26 @@ enum Regime {
 }
 
 impl Mode {
-    pub fn limits(&self) -> Option<Limits> {
+    pub(crate) fn limits(&self) -> Option<Limits> {
         let Regime::LowDelay(low_delay) = &self.regime else { return None };
         Some(low_delay.limits(&self.one_way.reading()))
     }
 
-    pub fn keeps_queue_short(&self) -> bool {
+    pub(crate) fn keeps_queue_short(&self) -> bool {
         matches!(self.regime, Regime::LowDelay(_))
     }
 
-    pub fn leave_low_delay(&mut self) {
+    pub(crate) fn leave_low_delay(&mut self) {
         if self.keeps_queue_short() {
             self.regime = Regime::Bbr;
         }
     }
 
-    pub fn ends_drain(&mut self, now: Mono) -> bool {
+    pub(crate) fn ends_drain(&mut self, now: Mono) -> bool {
         if let Regime::LowDelay(low_delay) = &mut self.regime { low_delay.ends_drain(now) } else { false }
     }
 
-    pub fn report(&self, bbr: &Bbr) -> CongestionMode {
+    pub(crate) fn report(&self, bbr: &Bbr) -> CongestionMode {
         match self.regime {
             Regime::LowDelay(_) if self.cross_traffic.has_call => CongestionMode::Call,
             Regime::LowDelay(_) if self.cross_traffic.is_crowded => CongestionMode::Crowd,
@@ -86,7 +86,12 @@ impl Mode {
     }
 
     /// Records the feedback of the next ACK frame. `own` is the cross traffic on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, cross_traffic, .. }: Feedback, own: CrossTraffic) {
+    pub(crate) fn on_feedback(
+        &mut self,
+        now: Mono,
+        Feedback { arrived_us, cross_traffic, .. }: Feedback,
+        own: CrossTraffic,
+    ) {
         let own_clock = now.since_start().as_micros() as u32;
         let (busier, clock) =
             if cross_traffic.peers >= own.peers { (cross_traffic, arrived_us) } else { (own, own_clock) };
@@ -99,11 +104,11 @@ impl Mode {
     }
 
     /// Feeds the highest acknowledged packet, with its arrival time from the ACK's feedback, to the one-way delay measurement.
-    pub fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
+    pub(crate) fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
         self.has_reading = self.arrived_us.is_some_and(|at| self.one_way.on_arrival(now, packet, at));
     }
 
-    pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr, ceiling: &Ceiling) {
+    pub(crate) fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr, ceiling: &Ceiling) {
         let is_background = ceiling.background.is_active();
         let (cross_traffic, reading) = (self.cross_traffic, self.one_way.reading());
         if is_background || (cross_traffic.has_call && matches!(self.regime, Regime::Underused)) {

@@ -106,36 +106,36 @@ pub(super) struct OneWay {
 
 impl OneWay {
     /// Takes the present delay as that of the empty queue.
-    pub fn rebase(&mut self) {
+    pub(crate) fn rebase(&mut self) {
         self.base = self.recent[0].max(self.recent[1]);
     }
 
     /// Forgets a part of the idle path's noise. It may have come from a busy host, and a transfer cannot measure it again.
-    pub fn fade_idle_noise(&mut self) {
+    pub(crate) fn fade_idle_noise(&mut self) {
         self.idle_noise.value /= 1.0 + self.reading.length / IDLE_NOISE_FADING;
     }
 
     /// Returns how long the latest packet waited, if the peer sends timestamps.
-    pub fn latest_queue(&self) -> Option<Duration> {
+    pub(crate) fn latest_queue(&self) -> Option<Duration> {
         Duration::try_from_secs_f64((self.latest?.1 - self.base).max(0.0)).ok()
     }
 
     /// Returns the queueing delay that the present noise explains. Unlike a reading's tolerance, it ignores the noise of the idle
     /// path, which other people's traffic may have caused.
-    pub fn present_tolerance(&self) -> f64 {
+    pub(crate) fn present_tolerance(&self) -> f64 {
         TOLERANCE + TOLERANCE_NOISES * self.noise.value
     }
 
-    pub fn reading(&self) -> Reading {
+    pub(crate) fn reading(&self) -> Reading {
         Reading { rtt: self.rtt.value, rtt_deviation: self.rtt_deviation.value, ..self.reading }
     }
 
-    pub fn on_exempt(&mut self, bytes: u64) {
+    pub(crate) fn on_exempt(&mut self, bytes: u64) {
         self.exempt_bytes += bytes;
     }
 
     /// Records when a packet reached the peer, and returns whether that completes a reading.
-    pub fn on_arrival(&mut self, now: Mono, packet: &SentPacket, arrived_us: u32) -> bool {
+    pub(crate) fn on_arrival(&mut self, now: Mono, packet: &SentPacket, arrived_us: u32) -> bool {
         let offset = arrived_us.wrapping_sub(packet.at.since_start().as_micros() as u32);
         let delay = self.latest.map_or(0.0, |(last, delay)| delay + f64::from(offset.wrapping_sub(last) as i32) * 1e-6);
         self.latest = Some((offset, delay));

@@ -90,21 +90,21 @@ pub(super) struct Overflow {
 }
 
 impl Overflow {
-    pub fn new(rtt: Duration) -> Self {
+    pub(crate) fn new(rtt: Duration) -> Self {
         Self { last_rtt: rtt, drained_rtts: [rtt; 2], ..Self::default() }
     }
 
     /// Returns the most bytes that may be in flight.
-    pub fn bound(&self) -> Option<f64> {
+    pub(crate) fn bound(&self) -> Option<f64> {
         self.bound.as_ref().map(|bound| bound.bytes)
     }
 
-    pub fn on_ack_frame(&mut self, queue: &Queue) {
+    pub(crate) fn on_ack_frame(&mut self, queue: &Queue) {
         self.drained_rtts[0] = self.drained_rtts[0].min(queue.rtt());
     }
 
     /// Adjusts the bound at the end of a round. `rate` and `bdp` are the control loop's estimates.
-    pub fn on_round(&mut self, now: Mono, round: &Round, queue: &Queue, loss: &RandomLoss, rate: f64, bdp: f64) {
+    pub(crate) fn on_round(&mut self, now: Mono, round: &Round, queue: &Queue, loss: &RandomLoss, rate: f64, bdp: f64) {
         self.measure(now, round, loss);
         // Skip the round after a cut, because its packets were sent before the cut and cannot show its effect.
         if self.bound.as_ref().is_some_and(|bound| round.start <= bound.cut_at) {

@@ -43,7 +43,7 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self {
             limits: Limits::default(),
             credit: Duration::ZERO,
@@ -54,7 +54,7 @@ impl Pacer {
         }
     }
 
-    pub fn set_limits(&mut self, limits: Limits, in_flight: u64) {
+    pub(crate) fn set_limits(&mut self, limits: Limits, in_flight: u64) {
         self.limits = limits;
         self.credit = Duration::from_secs_f64(limits.burst / limits.rate);
         let batch = (limits.rate * BATCH.as_secs_f64())
@@ -63,15 +63,15 @@ impl Pacer {
         self.is_full &= self.room(in_flight) < batch;
     }
 
-    pub fn next_send(&self) -> Mono {
+    pub(crate) fn next_send(&self) -> Mono {
         self.next_send.max(self.next_batch)
     }
 
-    pub fn packet_time(&self) -> Duration {
+    pub(crate) fn packet_time(&self) -> Duration {
         Duration::from_secs_f64(PACKET_BYTES / self.limits.rate)
     }
 
-    pub fn has_room(&self, in_flight: u64) -> bool {
+    pub(crate) fn has_room(&self, in_flight: u64) -> bool {
         in_flight == 0 || (!self.is_full && self.room(in_flight) >= PACKET_BYTES)
     }
 
@@ -79,7 +79,7 @@ impl Pacer {
         self.limits.window.min(self.limits.bound) - in_flight as f64
     }
 
-    pub fn on_sent(&mut self, now: Mono, bytes: u64, in_flight: u64) {
+    pub(crate) fn on_sent(&mut self, now: Mono, bytes: u64, in_flight: u64) {
         let Limits { rate, target, window, .. } = self.limits;
         let room = window - in_flight as f64;
         let rate = if window > target { rate * (room / (window - target)).clamp(SLOWEST, 1.0) } else { rate };

@@ -38,35 +38,35 @@ pub(super) struct Probing {
 }
 
 impl Probing {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { since: now, pending: None, is_steady: false, is_growing: false, cycle_bw: 0.0, had_queue: false }
     }
 
     /// Starts the wait for the next probe again, and discards the result of the last one.
-    pub fn postpone(&mut self, now: Mono) {
+    pub(crate) fn postpone(&mut self, now: Mono) {
         self.since = now;
         self.pending = None;
     }
 
-    pub fn on_queue(&mut self) {
+    pub(crate) fn on_queue(&mut self) {
         self.had_queue = true;
     }
 
-    pub fn is_growing(&self) -> bool {
+    pub(crate) fn is_growing(&self) -> bool {
         self.is_growing
     }
 
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.pending.is_some()
     }
 
-    pub fn is_due(&self, now: Mono, rtt: Duration) -> bool {
+    pub(crate) fn is_due(&self, now: Mono, rtt: Duration) -> bool {
         let (_, rtts) = if self.is_steady { STEADY } else { VARYING };
         !self.is_pending() && now - self.since >= rtt * rtts
     }
 
     /// Starts a cycle, and returns the pacing gain of its probe.
-    pub fn start_cycle(&mut self, max_bw: f64) -> f64 {
+    pub(crate) fn start_cycle(&mut self, max_bw: f64) -> f64 {
         self.is_steady = !self.had_queue && (self.cycle_bw - max_bw).abs() < STEADY_CHANGE * max_bw;
         self.cycle_bw = max_bw;
         self.had_queue = false;
@@ -75,14 +75,14 @@ impl Probing {
     }
 
     /// Starts a series of growing probes, because the path has carried the expected rate. Returns the next probe's pacing gain.
-    pub fn start_growing(&mut self) -> f64 {
+    pub(crate) fn start_growing(&mut self) -> f64 {
         self.is_steady = false;
         self.is_growing = true;
         VARYING.0
     }
 
     /// Records that all packets of a probe have been sent.
-    pub fn on_probe_sent(&mut self, now: Mono, gain: f64, max_bw: f64, bdp: f64) {
+    pub(crate) fn on_probe_sent(&mut self, now: Mono, gain: f64, max_bw: f64, bdp: f64) {
         let found_from = max_bw * (1.0 + (gain - 1.0) * FOUND_SHARE);
         self.since = now;
         self.pending = Some(Pending { gain, found_from, target: gain * bdp });
@@ -90,12 +90,12 @@ impl Probing {
 
     /// Returns the bytes that may stay in flight while the sender waits for the result of a probe that is likely to
     /// succeed. Draining that probe would leave the link idle.
-    pub fn growth_target(&self) -> Option<f64> {
+    pub(crate) fn growth_target(&self) -> Option<f64> {
         self.pending.filter(|_| self.is_growing).map(|pending| pending.target)
     }
 
     /// Ends the pending probe if the packet sent at `sent_at` came after it. If it succeeded, returns the next probe's gain.
-    pub fn on_acked(&mut self, sent_at: Mono, max_bw: f64) -> Option<f64> {
+    pub(crate) fn on_acked(&mut self, sent_at: Mono, max_bw: f64) -> Option<f64> {
         let pending = self.pending.take_if(|_| sent_at >= self.since).filter(|pending| max_bw >= pending.found_from)?;
         self.start_growing();
         Some((2.0 * pending.gain - 1.0).min(GAIN_MAX))

@@ -52,7 +52,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub fn new(now: Mono, rtt: Duration) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration) -> Self {
         Self {
             slice: Slice { start: now, tally: Tally::default(), lowest: rtt, highest: rtt },
             lowest_of_last_slice: rtt,
@@ -68,7 +68,7 @@ impl Queue {
         }
     }
 
-    pub fn rtt(&self) -> Duration {
+    pub(crate) fn rtt(&self) -> Duration {
         self.smoothed
     }
 
@@ -77,33 +77,33 @@ impl Queue {
     }
 
     /// Returns the usual RTT with an empty queue.
-    pub fn empty_rtt(&self) -> Duration {
+    pub(crate) fn empty_rtt(&self) -> Duration {
         self.floor() + (self.jitter * 2).min(self.floor() / 2)
     }
 
     /// Returns whether the RTT is measurably higher than `rtt`.
-    pub fn is_above(&self, rtt: Duration) -> bool {
+    pub(crate) fn is_above(&self, rtt: Duration) -> bool {
         self.smoothed > rtt.mul_f64(1.0 + RESOLUTION) + self.jitter
     }
 
-    pub fn is_standing(&self) -> bool {
+    pub(crate) fn is_standing(&self) -> bool {
         self.standing_share > 0.5
     }
 
-    pub fn room_share(&self) -> f64 {
+    pub(crate) fn room_share(&self) -> f64 {
         self.room_share
     }
 
     /// Returns and resets the count of the packets that were sent while the queue had room, so that it cannot have dropped them.
-    pub fn take_with_room(&mut self) -> Tally {
+    pub(crate) fn take_with_room(&mut self) -> Tally {
         std::mem::take(&mut self.with_room)
     }
 
-    pub fn count(&mut self, tally: Tally) {
+    pub(crate) fn count(&mut self, tally: Tally) {
         self.slice.tally.add(tally);
     }
 
-    pub fn on_ack_frame(&mut self, ack: &Ack) {
+    pub(crate) fn on_ack_frame(&mut self, ack: &Ack) {
         let rtt = (ack.arrived - ack.newest.at).max(ack.min_rtt);
         self.jitter = (self.jitter * 31 + rtt.abs_diff(self.latest)) / 32;
         self.latest = rtt;

@@ -48,11 +48,11 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub fn loss(self) -> f64 {
+    pub(crate) fn loss(self) -> f64 {
         self.lost.max(0.0) / self.packets.max(1.0)
     }
 
-    pub fn add(&mut self, other: Tally) {
+    pub(crate) fn add(&mut self, other: Tally) {
         self.packets += other.packets;
         self.lost += other.lost;
     }
@@ -77,18 +77,18 @@ pub(super) struct RandomLoss {
 }
 
 impl RandomLoss {
-    pub fn get(&self) -> f64 {
+    pub(crate) fn get(&self) -> f64 {
         self.estimate
     }
 
     /// Returns the loss that may be random, although the RTT has not proved it.
-    pub fn at_most(&self) -> f64 {
+    pub(crate) fn at_most(&self) -> f64 {
         if self.has_standing_queue || self.is_extreme() { self.estimate } else { self.background }
     }
 
     /// Returns the loss against which parity should protect, or `None` while too few packets have been counted. It is
     /// zero while congestion causes much loss, because parity would then only displace data.
-    pub fn for_parity(&self) -> Option<f64> {
+    pub(crate) fn for_parity(&self) -> Option<f64> {
         // Include unproven loss, because a sender of short messages never builds a queue and so cannot prove its loss random.
         let loss = self.at_most();
         if self.all.lost >= CONGESTED_PACKETS && self.all.loss() > loss + CONGESTED_LOSS {
@@ -98,7 +98,7 @@ impl RandomLoss {
     }
 
     /// Adds the packets of one round: those that were sent well below the path's rate, and the others.
-    pub fn on_round(&mut self, below_rate: Tally, at_rate: Tally) {
+    pub(crate) fn on_round(&mut self, below_rate: Tally, at_rate: Tally) {
         self.all.add(below_rate);
         self.all.add(at_rate);
         self.counted += below_rate.packets + at_rate.packets;
@@ -114,7 +114,7 @@ impl RandomLoss {
     }
 
     /// Adds those packets of a round for which the queue had room, and decides how much of the loss is random.
-    pub fn on_queue(&mut self, with_room: Tally, is_standing: bool) {
+    pub(crate) fn on_queue(&mut self, with_room: Tally, is_standing: bool) {
         self.with_room.add(with_room);
         let unproven = if is_standing { NEGLIGIBLE_LOSS } else { UNPROVEN_LOSS };
         self.estimate = if self.is_extreme() { 0.0 } else { self.background.min(self.proven().max(unproven)) };
@@ -127,7 +127,7 @@ impl RandomLoss {
     }
 
     /// Returns whether the loss is too high to be random.
-    pub fn is_extreme(&self) -> bool {
+    pub(crate) fn is_extreme(&self) -> bool {
         let most = if self.has_standing_queue {
             RANDOM_LOSS_MAX.min(self.proven() + QUEUED_LOSS_MAX)
         } else {
@@ -136,7 +136,7 @@ impl RandomLoss {
         self.all.packets >= EXTREME_FROM && self.all.loss() > most
     }
 
-    pub fn on_cycle(&mut self) {
+    pub(crate) fn on_cycle(&mut self) {
         self.fade_from(FADE_FROM);
     }
 
@@ -147,7 +147,7 @@ impl RandomLoss {
     }
 
     /// Returns whether the loss of `tally` exceeds the background loss by `threshold`, and by more than chance explains.
-    pub fn is_exceeded(&self, tally: Tally, threshold: f64) -> bool {
+    pub(crate) fn is_exceeded(&self, tally: Tally, threshold: f64) -> bool {
         let expected = self.background * tally.packets;
         tally.lost > expected + threshold * tally.packets + CHANCE_DEVIATIONS * (expected + 1.0).sqrt()
     }
@@ -162,12 +162,12 @@ pub(super) struct ExcessLoss {
 }
 
 impl ExcessLoss {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { since: now, lossy: Tally::default(), lossy_rounds: 0 }
     }
 
     /// Records a round. Returns the number of consecutive lossy rounds up to it, or zero if chance could explain their loss.
-    pub fn on_round(&mut self, round: &Round, random_loss: &RandomLoss) -> u32 {
+    pub(crate) fn on_round(&mut self, round: &Round, random_loss: &RandomLoss) -> u32 {
         if round.start > self.since && round.at_rate.loss() > random_loss.background + LOSS_THRESH {
             self.lossy.add(round.at_rate);
             self.lossy_rounds += 1;

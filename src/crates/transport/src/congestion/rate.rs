@@ -25,11 +25,11 @@ pub(super) struct RateSampler {
 }
 
 impl RateSampler {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { delivered: 0, delivered_at: now, first_sent_at: now, app_limited_until: None }
     }
 
-    pub fn on_sent(&mut self, now: Mono, in_flight: u64) -> DeliveryState {
+    pub(crate) fn on_sent(&mut self, now: Mono, in_flight: u64) -> DeliveryState {
         if in_flight == 0 {
             self.first_sent_at = now;
             self.delivered_at = now;
@@ -39,13 +39,13 @@ impl RateSampler {
         DeliveryState { delivered, delivered_at, first_sent_at, is_app_limited }
     }
 
-    pub fn on_app_limited(&mut self, in_flight: u64) {
+    pub(crate) fn on_app_limited(&mut self, in_flight: u64) {
         self.app_limited_until = Some(self.delivered + in_flight);
     }
 
     /// Records `bytes` that were acknowledged together, of which `newest` was sent last. Returns the delivery rate in
     /// bytes per second while that packet was in flight.
-    pub fn on_acked(&mut self, now: Mono, newest: &SentPacket, bytes: u64, min_rtt: Duration) -> Option<f64> {
+    pub(crate) fn on_acked(&mut self, now: Mono, newest: &SentPacket, bytes: u64, min_rtt: Duration) -> Option<f64> {
         self.delivered += bytes;
         self.delivered_at = now;
         self.first_sent_at = self.first_sent_at.max(newest.at);

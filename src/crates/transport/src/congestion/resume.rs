@@ -62,33 +62,33 @@ pub(super) struct Resume {
 
 impl Resume {
     /// Ignores a saved rate that has expired, or whose RTT suggests that it belongs to another path.
-    pub fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration, saved: Option<SavedRate>) -> Self {
         let estimate = saved.filter(|saved| now < saved.expires && (saved.rtt / 2..=saved.rtt * 10).contains(&rtt));
         let trains_left = if estimate.is_some() { 0 } else { TRAINS };
         Self { estimate, is_lower_bound: false, train: None, trains_left, has_missed_train: false, validated: 0.0 }
     }
 
-    pub fn estimate(&self) -> Option<SavedRate> {
+    pub(crate) fn estimate(&self) -> Option<SavedRate> {
         self.estimate
     }
 
     /// Returns whether the sender should let an initial window leave at once, as a train.
-    pub fn wants_train(&self) -> bool {
+    pub(crate) fn wants_train(&self) -> bool {
         self.trains_left > 0
     }
 
     /// Returns whether the sender should send nothing but trains. It then gets several measurements in one round, and no
     /// single packet can follow a train and spoil its timing by sharing its last ACK.
-    pub fn wants_only_trains(&self) -> bool {
+    pub(crate) fn wants_only_trains(&self) -> bool {
         self.has_missed_train && self.estimate.is_none()
     }
 
     /// Returns the estimate in bytes per second, unless it is only a lower bound.
-    pub fn full_rate(&self) -> Option<f64> {
+    pub(crate) fn full_rate(&self) -> Option<f64> {
         self.estimate.filter(|_| !self.is_lower_bound).map(|estimate| estimate.bytes_per_second)
     }
 
-    pub fn is_reached(&self, rate: f64) -> bool {
+    pub(crate) fn is_reached(&self, rate: f64) -> bool {
         self.full_rate().is_some_and(|full_rate| rate >= REACHED * full_rate)
     }
 
@@ -98,7 +98,7 @@ impl Resume {
     }
 
     /// Returns whether a train or the jump has caused congestion. `sent` holds the packets of the current round.
-    pub fn has_failed(&self, ack: &Ack, base_rtt: Duration, random_loss: &RandomLoss, sent: Tally) -> bool {
+    pub(crate) fn has_failed(&self, ack: &Ack, base_rtt: Duration, random_loss: &RandomLoss, sent: Tally) -> bool {
         if self.estimate.is_none() && random_loss.is_exceeded(sent, TRAIN_FAILED_LOSS) {
             return true;
         }
@@ -108,7 +108,7 @@ impl Resume {
 
     /// Adjusts Startup's pacing rate and window to the estimate. The sender begins with half of the estimate, and each
     /// acknowledged byte of that half admits two more, as in slow start.
-    pub fn jump(&self, rate: f64, window: f64, base_rtt: Duration) -> (f64, f64) {
+    pub(crate) fn jump(&self, rate: f64, window: f64, base_rtt: Duration) -> (f64, f64) {
         let Some(SavedRate { bytes_per_second, .. }) = self.estimate else { return (rate, window) };
         let rate = rate.max(if self.is_validating() { bytes_per_second } else { bytes_per_second / 2.0 });
         let bdp = bytes_per_second * base_rtt.as_secs_f64();
@@ -116,7 +116,7 @@ impl Resume {
         (self.full_rate().map_or(rate, |full_rate| rate.min(OVERSHOOT * full_rate)), window)
     }
 
-    pub fn on_ack_frame(&mut self, ack: &Ack, base_rtt: Duration) {
+    pub(crate) fn on_ack_frame(&mut self, ack: &Ack, base_rtt: Duration) {
         let has_jumped = ack.in_flight as f64 > 2.0 * INITIAL_WINDOW;
         self.validated = if has_jumped { self.validated + ack.delivered as f64 } else { 0.0 };
         if self.wants_train() || self.is_lower_bound {

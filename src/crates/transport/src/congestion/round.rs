@@ -22,35 +22,35 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub fn new(start: Mono) -> Self {
+    pub(crate) fn new(start: Mono) -> Self {
         Self { start, ..Self::default() }
     }
 
-    pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
+    pub(crate) fn count(&mut self, packet: &SentPacket, tally: Tally) {
         if packet.is_below_rate { self.below_rate.add(tally) } else { self.at_rate.add(tally) }
     }
 
-    pub fn all(&self) -> Tally {
+    pub(crate) fn all(&self) -> Tally {
         let mut all = self.at_rate;
         all.add(self.below_rate);
         all
     }
 
-    pub fn on_acked(&mut self, rtt: Duration) {
+    pub(crate) fn on_acked(&mut self, rtt: Duration) {
         self.rtt.add(rtt);
     }
 
-    pub fn on_ack_frame(&mut self, ack: &Ack) {
+    pub(crate) fn on_ack_frame(&mut self, ack: &Ack) {
         self.delivered += ack.delivered;
         self.max_in_flight = self.max_in_flight.max(ack.in_flight + ack.delivered);
     }
 
-    pub fn ends(&self, ack: &Ack) -> bool {
+    pub(crate) fn ends(&self, ack: &Ack) -> bool {
         ack.newest.at >= self.start && (self.rtt.samples >= MIN_PACKETS || ack.now - self.start >= MIN_PACKETS_TIMEOUT)
     }
 
     /// Returns the mean delivery rate in bytes per second.
-    pub fn mean_rate(&self, now: Mono) -> f64 {
+    pub(crate) fn mean_rate(&self, now: Mono) -> f64 {
         self.delivered as f64 / (now - self.start).as_secs_f64().max(1e-6)
     }
 }

@@ -18,11 +18,11 @@ pub(crate) struct RttEstimator {
 }
 
 impl RttEstimator {
-    pub fn new(now: Mono, rtt: Duration) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration) -> Self {
         Self { smoothed: rtt, variance: rtt / 2, latest: rtt, min: rtt, min_at: now }
     }
 
-    pub fn update(&mut self, now: Mono, rtt: Duration) {
+    pub(crate) fn update(&mut self, now: Mono, rtt: Duration) {
         self.latest = rtt;
         self.variance = (self.variance * 3 + self.smoothed.abs_diff(rtt)) / 4;
         self.smoothed = (self.smoothed * 7 + rtt) / 8;
@@ -32,32 +32,32 @@ impl RttEstimator {
         }
     }
 
-    pub fn smoothed(&self) -> Duration {
+    pub(crate) fn smoothed(&self) -> Duration {
         self.smoothed
     }
 
-    pub fn latest(&self) -> Duration {
+    pub(crate) fn latest(&self) -> Duration {
         self.latest
     }
 
-    pub fn min(&self) -> Duration {
+    pub(crate) fn min(&self) -> Duration {
         self.min
     }
 
     /// Returns whether packets seem to wait in a queue, in either direction.
-    pub fn shows_queue(&self) -> bool {
+    pub(crate) fn shows_queue(&self) -> bool {
         self.smoothed > self.min * 5 / 4 + 2 * ACK_DELAY
     }
 
     /// Returns the time without an acknowledgement after which a probe is sent (RFC 9002 §6.2).
-    pub fn probe_timeout(&self) -> Duration {
+    pub(crate) fn probe_timeout(&self) -> Duration {
         let spread = (self.variance * 4).max(Duration::from_millis(5));
         (self.smoothed + spread + ACK_DELAY + GROUP_DELAY).max(PTO_MIN)
     }
 
     /// Returns the age at which a packet counts as lost if a later one has been acknowledged (RFC 9002 §6.1.2).
     /// Reordered packets have been up to `lateness` late, of which at most one RTT is allowed for (RFC 8985 §6.2).
-    pub fn loss_delay(&self, lateness: Duration) -> Duration {
+    pub(crate) fn loss_delay(&self, lateness: Duration) -> Duration {
         (self.smoothed.max(self.latest) * 9 / 8 + GROUP_DELAY).max(self.smoothed + lateness.min(self.smoothed))
     }
 }
@@ -70,12 +70,12 @@ pub(super) struct MeanRtt {
 }
 
 impl MeanRtt {
-    pub fn add(&mut self, rtt: Duration) {
+    pub(crate) fn add(&mut self, rtt: Duration) {
         self.sum += rtt;
         self.samples += 1;
     }
 
-    pub fn get(self) -> Option<Duration> {
+    pub(crate) fn get(self) -> Option<Duration> {
         self.sum.checked_div(self.samples)
     }
 }
@@ -113,15 +113,15 @@ const PROBE_RTT_INTERVAL_RTTS: u32 = 20;
 const FIRST_PROBE_ROUNDS: u32 = 3;
 
 impl BaseRtt {
-    pub fn new(now: Mono, rtt: Duration) -> Self {
+    pub(crate) fn new(now: Mono, rtt: Duration) -> Self {
         Self { value: rtt, freshness: Freshness::Idle { rounds: 0 }, probe: MeanRtt::default(), probe_sent_at: now }
     }
 
-    pub fn get(&self) -> Duration {
+    pub(crate) fn get(&self) -> Duration {
         self.value
     }
 
-    pub fn is_probe_due(&self, now: Mono) -> bool {
+    pub(crate) fn is_probe_due(&self, now: Mono) -> bool {
         match self.freshness {
             Freshness::Idle { rounds } => rounds >= FIRST_PROBE_ROUNDS,
             Freshness::Confirmed(at) => now - at > PROBE_RTT_INTERVAL.max(self.value * PROBE_RTT_INTERVAL_RTTS),
@@ -129,7 +129,7 @@ impl BaseRtt {
     }
 
     /// Records the mean RTT of a round in which the sender may have had a queue.
-    pub fn on_round(&mut self, now: Mono, mean: Duration) {
+    pub(crate) fn on_round(&mut self, now: Mono, mean: Duration) {
         if mean <= self.value.mul_f64(CONFIRMING_FACTOR) + CONFIRMING_MARGIN {
             self.value = self.value.min(mean);
             self.freshness = Freshness::Confirmed(now);
@@ -139,19 +139,19 @@ impl BaseRtt {
     }
 
     /// Records the mean RTT of a round in which the sender was nearly idle.
-    pub fn on_idle_round(&mut self, mean: Duration) {
+    pub(crate) fn on_idle_round(&mut self, mean: Duration) {
         self.value = mean;
         self.freshness = Freshness::Idle { rounds: 0 };
     }
 
     /// Records the end of ProbeRtt, whose result arrives one RTT later.
-    pub fn on_probe_sent(&mut self, now: Mono) {
+    pub(crate) fn on_probe_sent(&mut self, now: Mono) {
         self.probe_sent_at = now;
         self.freshness = Freshness::Confirmed(now);
     }
 
     /// Records an acknowledged packet. The first one that was sent after a ProbeRtt completes its measurement.
-    pub fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
+    pub(crate) fn on_acked(&mut self, now: Mono, packet: &SentPacket) {
         if packet.probes_rtt {
             self.probe.add(now - packet.at);
             self.probe_sent_at = self.probe_sent_at.max(packet.at);

@@ -64,7 +64,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub fn is_elastic(self) -> bool {
+    pub(crate) fn is_elastic(self) -> bool {
         matches!(self, Self::Download | Self::Mixed)
     }
 }
@@ -90,7 +90,7 @@ pub(super) struct Verdict {
 
 impl Verdict {
     /// Returns whether the flow needs short queues. `is_media` tells whether it does even if nobody answers.
-    pub fn has_call(self, is_media: bool) -> bool {
+    pub(crate) fn has_call(self, is_media: bool) -> bool {
         (self.kind == Kind::Call && (self.is_interactive || is_media))
             || (self.has_speech && self.is_interactive)
             || self.kind == Kind::Mixed
@@ -189,7 +189,7 @@ pub(super) struct Behaviour {
 }
 
 impl Behaviour {
-    pub fn on_sent(&mut self, now: Mono, sending: Sending) -> Verdict {
+    pub(crate) fn on_sent(&mut self, now: Mono, sending: Sending) -> Verdict {
         let may_be_speech = self.cadence.count(period_of(now), Direction::Out, sending.bytes);
         if sending.bytes >= DATA_MIN_BYTES {
             self.on_data(now, sending);
@@ -213,14 +213,14 @@ impl Behaviour {
     }
 
     /// Counts a packet, and returns whether nearly all recent ones of its direction look like RTP. A few may do so by chance.
-    pub fn is_media(&mut self, direction: Direction, is_rtp: bool) -> bool {
+    pub(crate) fn is_media(&mut self, direction: Direction, is_rtp: bool) -> bool {
         let bits = &mut self.rtp[direction as usize];
         *bits = (*bits << 1) | u16::from(is_rtp);
         bits.count_zeros() <= 2
     }
 
     /// Records how a sent packet is treated, after its class has had its say.
-    pub fn on_treated(&mut self, now: Mono, kind: Kind) {
+    pub(crate) fn on_treated(&mut self, now: Mono, kind: Kind) {
         let treatment = match kind {
             Kind::Messages => Treatment::Messages,
             Kind::Call => Treatment::Call,
@@ -231,7 +231,7 @@ impl Behaviour {
     }
 
     /// Counts a packet of the other end, whose order shows the peer's verdict.
-    pub fn on_received(&mut self, now: Mono, bytes: usize, order: Option<Order>) -> Verdict {
+    pub(crate) fn on_received(&mut self, now: Mono, bytes: usize, order: Option<Order>) -> Verdict {
         self.cadence.count(period_of(now), Direction::In, bytes);
         self.round.answers += u32::from(bytes < DATA_MIN_BYTES);
         self.answered_at = Some(now);
@@ -247,7 +247,7 @@ impl Behaviour {
     }
 
     /// Records that the flow's receiver has just seen a loss that parity did not repair, or a stall if the packet was reliable.
-    pub fn on_gap(&mut self, now: Mono, order: Order) {
+    pub(crate) fn on_gap(&mut self, now: Mono, order: Order) {
         // A transfer that loses packets from its start never grows, so a stall must test it. A stream's clock is more even.
         let is_uneven =
             self.rates.iter().any(|rate| *rate > 0.0 && rate.min(self.rates[0]) < SLOWDOWN * rate.max(self.rates[0]));
@@ -258,11 +258,11 @@ impl Behaviour {
     }
 
     /// Records that the flow's queue has dropped or marked a packet, which its sender sees one round later.
-    pub fn on_congestion(&mut self, now: Mono) {
+    pub(crate) fn on_congestion(&mut self, now: Mono) {
         self.begin_trial(now + self.round_length, false);
     }
 
-    pub fn treatment(&self, now: Mono) -> Option<Treatment> {
+    pub(crate) fn treatment(&self, now: Mono) -> Option<Treatment> {
         let latest = self.treated.iter().flatten().map(|(_, at)| *at).max().filter(|at| now - *at < IDLE_AFTER)?;
         self.treated
             .iter()
@@ -273,16 +273,16 @@ impl Behaviour {
     }
 
     /// Returns whether the flow has kept its rate for a while, so that a packet is useless once it is late.
-    pub fn is_steady(&self, now: Mono) -> bool {
+    pub(crate) fn is_steady(&self, now: Mono) -> bool {
         (self.state == State::Steady && self.has_data(now)) || (self.is_call(now) && !self.is_elastic(now))
     }
 
-    pub fn is_idle(&self, now: Mono) -> bool {
+    pub(crate) fn is_idle(&self, now: Mono) -> bool {
         self.treatment(now).is_none()
     }
 
     /// Returns how much would be lost by forgetting the exchange.
-    pub fn worth(&self, now: Mono) -> impl Ord + use<> {
+    pub(crate) fn worth(&self, now: Mono) -> impl Ord + use<> {
         let Cadence { period, steady_periods, .. } = self.cadence;
         (period + 1 >= period_of(now), steady_periods > 0 || self.is_elastic(now), self.cadence.packets(), period)
     }

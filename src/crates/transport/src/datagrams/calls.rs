@@ -37,7 +37,7 @@ pub(super) struct Cadence {
 
 impl Cadence {
     /// Counts a packet, and returns whether it may hold speech.
-    pub fn count(&mut self, period: u64, direction: Direction, bytes: usize) -> bool {
+    pub(crate) fn count(&mut self, period: u64, direction: Direction, bytes: usize) -> bool {
         if self.period != period {
             let is_next = self.period + 1 == period;
             self.was_bulk = self.is_fast() || (self.is_lopsided() && self.counts.iter().all(|way| way.packets > 0));
@@ -61,22 +61,22 @@ impl Cadence {
         may_be_speech
     }
 
-    pub fn packets(&self) -> u32 {
+    pub(crate) fn packets(&self) -> u32 {
         self.counts[0].packets + self.counts[1].packets
     }
 
     /// The start of a download is steady too, so one period is not enough.
-    pub fn is_call(&self) -> bool {
+    pub(crate) fn is_call(&self) -> bool {
         self.steady_periods > 1 && !self.is_fast()
     }
 
     /// Returns whether the exchange is too fast or too lopsided for a call.
-    pub fn is_bulk(&self) -> bool {
+    pub(crate) fn is_bulk(&self) -> bool {
         self.was_bulk || self.is_fast()
     }
 
     /// Returns whether a direction has had small packets at a regular rate in the last two seconds, whatever else it carries.
-    pub fn has_speech(&self, direction: Direction) -> bool {
+    pub(crate) fn has_speech(&self, direction: Direction) -> bool {
         self.speech_periods[direction as usize] & 0b1111 != 0
     }
 

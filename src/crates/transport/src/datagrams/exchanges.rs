@@ -56,7 +56,7 @@ pub(super) struct Exchanges(Vec<Vec<(ExchangeId, Behaviour)>>);
 
 impl Exchanges {
     /// Returns the behaviour of an exchange. In a full set, a new exchange replaces the least busy one.
-    pub fn entry(&mut self, now: Mono, id: ExchangeId) -> &mut Behaviour {
+    pub(crate) fn entry(&mut self, now: Mono, id: ExchangeId) -> &mut Behaviour {
         self.0.resize_with(usize::from(u8::MAX) + 1, Vec::new);
         let set = &mut self.0[set_of(id)];
         let at = set.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
@@ -71,11 +71,11 @@ impl Exchanges {
         &mut set[at].1
     }
 
-    pub fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Behaviour> {
+    pub(crate) fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Behaviour> {
         self.0.get_mut(set_of(id))?.iter_mut().find(|(known, _)| *known == id).map(|(_, behaviour)| behaviour)
     }
 
-    pub fn treatments(&self, now: Mono) -> BTreeMap<ExchangeId, Treatment> {
+    pub(crate) fn treatments(&self, now: Mono) -> BTreeMap<ExchangeId, Treatment> {
         self.0.iter().flatten().filter_map(|(id, behaviour)| Some((*id, behaviour.treatment(now)?))).collect()
     }
 }

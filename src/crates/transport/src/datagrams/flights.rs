@@ -34,7 +34,7 @@ pub(super) struct Flights {
 
 impl Flights {
     /// Records a packet, and returns whether a parity packet should follow at once.
-    pub fn on_packet(&mut self, now: Mono, rtt: Duration) -> bool {
+    pub(crate) fn on_packet(&mut self, now: Mono, rtt: Duration) -> bool {
         if now >= self.ends_at {
             self.packets = 0;
             self.follows_tail = std::mem::take(&mut self.has_tail);
@@ -49,11 +49,11 @@ impl Flights {
         self.follows_tail && self.packets == HEAD_PACKETS
     }
 
-    pub fn due(&self) -> Option<Mono> {
+    pub(crate) fn due(&self) -> Option<Mono> {
         (self.tail > 0).then_some(self.ends_at)
     }
 
-    pub fn on_parity(&mut self, now: Mono) {
+    pub(crate) fn on_parity(&mut self, now: Mono) {
         if self.due().is_some_and(|due| due <= now) {
             self.tail -= 1;
             if !std::mem::replace(&mut self.has_tail, true) {

@@ -39,12 +39,12 @@ pub(super) fn key(flow: u64, avoids_metered: bool) -> FlowKey {
 pub(super) struct Allowance(TokenBucket);
 
 impl Allowance {
-    pub fn spend(&mut self, now: Mono, bytes: usize) {
+    pub(crate) fn spend(&mut self, now: Mono, bytes: usize) {
         self.0.take(now, Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE)));
         self.0.cap_debt(now, LIGHT_DEBT_MAX);
     }
 
-    pub fn is_left(self, now: Mono) -> bool {
+    pub(crate) fn is_left(self, now: Mono) -> bool {
         self.0.debt(now) <= LIGHT_BURST
     }
 }
@@ -104,26 +104,26 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    pub fn is_reliable(&self) -> bool {
+    pub(crate) fn is_reliable(&self) -> bool {
         self.packets.back().is_some_and(|packet| matches!(packet.marks.ordered_in, Some((_, Order::Reliable))))
     }
 
     /// Returns how long the oldest packet has waited.
-    pub fn waited(&self, now: Mono) -> Duration {
+    pub(crate) fn waited(&self, now: Mono) -> Duration {
         self.packets.front().map_or(Duration::ZERO, |packet| now - packet.queued_at)
     }
 
-    pub fn is_congested(&self) -> bool {
+    pub(crate) fn is_congested(&self) -> bool {
         self.signals > 0
     }
 
-    pub fn forget_congestion(&mut self) {
+    pub(crate) fn forget_congestion(&mut self) {
         self.next_signal = None;
         self.signals = 0;
     }
 
     /// Drops packets from the head of the queue until one may be sent. Without `codel`, only stale ones are dropped.
-    pub fn prune(&mut self, now: Mono, codel: Option<CodelParams>, buffers: &mut Buffers) {
+    pub(crate) fn prune(&mut self, now: Mono, codel: Option<CodelParams>, buffers: &mut Buffers) {
         while self.must_drop(now, codel) {
             buffers.dropped += 1;
             self.pop(buffers);
@@ -161,7 +161,7 @@ impl Flow {
         Ecn::of(&packet.bytes) == Ecn::NotCapable
     }
 
-    pub fn push(&mut self, now: Mono, packet: &[u8], marks: Marks, buffers: &mut Buffers) {
+    pub(crate) fn push(&mut self, now: Mono, packet: &[u8], marks: Marks, buffers: &mut Buffers) {
         let mut bytes = buffers.spare.pop().unwrap_or_default();
         packet.clone_into(&mut bytes);
         let packet = Packet { bytes, marks, queued_at: now, sent_bytes: 0 };
@@ -169,7 +169,7 @@ impl Flow {
         self.packets.push_back(packet);
     }
 
-    pub fn pop(&mut self, buffers: &mut Buffers) {
+    pub(crate) fn pop(&mut self, buffers: &mut Buffers) {
         let Some(packet) = self.packets.pop_front() else { return };
         buffers.used_bytes -= packet.memory();
         if buffers.spare.len() < KEPT_BYTES / MTU_BYTES {
@@ -194,7 +194,7 @@ pub(super) struct Flows {
 
 impl Flows {
     /// Makes room for a packet by dropping from the longest queue. Returns false instead if that is the packet's own queue.
-    pub fn make_room(&mut self, key: FlowKey) -> bool {
+    pub(crate) fn make_room(&mut self, key: FlowKey) -> bool {
         while self.buffers.used_bytes >= QUEUED_MAX_BYTES {
             let longest = self.all.iter_mut().max_by_key(|(_, flow)| flow.packets.len());
             let Some((_, flow)) = longest.filter(|(longest, _)| **longest != key) else { return false };
@@ -205,7 +205,7 @@ impl Flows {
     }
 
     /// Drops the expired packets that no path has sent, and forgets idle flows.
-    pub fn sweep(&mut self, now: Mono) {
+    pub(crate) fn sweep(&mut self, now: Mono) {
         if self.all.is_empty() || now - self.swept_at < SWEEP_INTERVAL {
             return;
         }

@@ -26,7 +26,7 @@ pub(super) struct Arrival {
 
 impl Arrival {
     /// Combines the flags of two parts of one datagram: it is repaired or marked if either part is.
-    pub fn or(self, other: Self) -> Self {
+    pub(crate) fn or(self, other: Self) -> Self {
         Self {
             is_repaired: self.is_repaired || other.is_repaired,
             is_marked: self.is_marked || other.is_marked,
@@ -72,7 +72,7 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub fn push(&mut self, now: Mono, frame: &Frame<'_>, arrival: Arrival) {
+    pub(crate) fn push(&mut self, now: Mono, frame: &Frame<'_>, arrival: Arrival) {
         // The caller normally takes everything after each batch of packets, which may hold all that the peer had queued.
         let waiting = self.bytes.len() + self.entries.len() * size_of::<Entry>();
         let is_full = waiting >= 2 * QUEUED_MAX_BYTES;
@@ -88,7 +88,7 @@ impl Inbox {
         }
     }
 
-    pub fn handle_timeout(&mut self, now: Mono) {
+    pub(crate) fn handle_timeout(&mut self, now: Mono) {
         self.resequencer.handle_timeout(now, append_to(&mut self.bytes, &mut self.entries));
     }
 
@@ -113,14 +113,14 @@ impl Inbox {
     }
 
     /// Returns the waiting datagrams that no earlier call has returned.
-    pub fn uncounted(&mut self) -> impl Iterator<Item = (&[u8], Option<&Header>, Option<Order>)> {
+    pub(crate) fn uncounted(&mut self) -> impl Iterator<Item = (&[u8], Option<&Header>, Option<Order>)> {
         let from = std::mem::replace(&mut self.counted, self.entries.len());
         self.entries[from..]
             .iter()
             .map(|entry| (&self.bytes[entry.at.clone()], entry.header.as_ref(), entry.arrival.order))
     }
 
-    pub fn take(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
+    pub(crate) fn take(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
         for Entry { at, header, arrival } in self.entries.drain(..) {
             let packet = &mut self.bytes[at];
             if arrival.is_marked {

@@ -21,12 +21,12 @@ pub(super) struct Rate {
 }
 
 impl Rate {
-    pub fn is_heavy(&self) -> bool {
+    pub(crate) fn is_heavy(&self) -> bool {
         self.bytes > LIGHT_RATE as f64 * RATE_SPAN.as_secs_f64()
     }
 
     /// Returns the rate that a path needs for these flows to stay live.
-    pub fn needed(&self, now: Mono) -> f64 {
+    pub(crate) fn needed(&self, now: Mono) -> f64 {
         let is_recent = self.at.is_some_and(|at| now - at < RATE_SPAN);
         if is_recent { self.bytes / self.seconds.max(RATE_SPAN.as_secs_f64() / 4.0) / SHARE_MAX } else { 0.0 }
     }

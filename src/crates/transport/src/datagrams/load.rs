@@ -90,7 +90,7 @@ pub(super) struct Load {
 
 impl Load {
     /// Records an acknowledgement whose packet the controller has just measured.
-    pub fn on_ack(&mut self, totals: Totals, congestion: &CongestionController) {
+    pub(crate) fn on_ack(&mut self, totals: Totals, congestion: &CongestionController) {
         let (min_rtt, delay, is_beside_call) =
             (congestion.rtt.min(), congestion.queue_delay(), congestion.cross_traffic().has_call);
         let (least, most) = self.delays.map_or((delay, delay), |(least, most)| (least.min(delay), most.max(delay)));
@@ -178,17 +178,17 @@ impl Load {
     }
 
     /// Returns whether parity would now displace data (RFC 8085 §3.1.11).
-    pub fn is_full(&self, now: Mono) -> bool {
+    pub(crate) fn is_full(&self, now: Mono) -> bool {
         self.held_since.is_some() || self.has_queue || now < self.overflow.0
     }
 
     /// Returns the bytes per second up to which parity may fill the path, if that has ever shown a queue.
-    pub fn room(&self) -> Option<f64> {
+    pub(crate) fn room(&self) -> Option<f64> {
         self.room.map(|room| room.max(LIGHT_RATE as f64))
     }
 
     /// Returns whether the delay is so far above the usual one that an overflow explains the losses beside it.
-    pub fn is_peak(&self, latest_delay: Duration) -> bool {
+    pub(crate) fn is_peak(&self, latest_delay: Duration) -> bool {
         self.delay.max(latest_delay) > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
     }
 
@@ -197,18 +197,18 @@ impl Load {
     }
 
     /// Records a packet beyond the allowance for light flows.
-    pub fn on_sent(&mut self, is_call: bool) {
+    pub(crate) fn on_sent(&mut self, is_call: bool) {
         self.is_heavy = true;
         self.call_majority += if is_call { 1 } else { -1 };
     }
 
     /// Makes datagrams obey the controller for a while.
-    pub fn limit(&mut self, now: Mono) {
+    pub(crate) fn limit(&mut self, now: Mono) {
         self.limited_until = self.limited_until.max(now + LIMITED_FOR);
     }
 
     /// Extends the time for which datagrams, and calls that are already limited, obey the controller. Called on a backlog.
-    pub fn prolong(&mut self, now: Mono) {
+    pub(crate) fn prolong(&mut self, now: Mono) {
         self.limit(now);
         if now < self.calls_limited_until {
             self.calls_limited_until = now + LIMITED_FOR;
@@ -216,23 +216,23 @@ impl Load {
     }
 
     /// Returns whether a flow's packets are sent without waiting for the controller, so that other traffic must make room.
-    pub fn spares(&self, now: Mono, flow: &Flow) -> bool {
+    pub(crate) fn spares(&self, now: Mono, flow: &Flow) -> bool {
         // Beside a call, the controller slows down at any queue. A flow with a fixed rate cannot, so it is exempt too.
         let is_inelastic = flow.kind == Kind::Call || (flow.kind == Kind::Messages && self.is_beside_call);
         is_inelastic && now >= self.calls_limited_until.min(self.limited_until)
     }
 
-    pub fn is_limited(&self, now: Mono) -> bool {
+    pub(crate) fn is_limited(&self, now: Mono) -> bool {
         now < self.limited_until
     }
 
     /// Returns whether the latest samples have found the path full.
-    pub fn is_overloaded(&self, now: Mono) -> bool {
+    pub(crate) fn is_overloaded(&self, now: Mono) -> bool {
         self.stays_full() && self.is_limited(now)
     }
 
     /// Returns the bytes per second that the path delivered when datagrams last filled it.
-    pub fn capacity(&self, now: Mono) -> Option<f64> {
+    pub(crate) fn capacity(&self, now: Mono) -> Option<f64> {
         self.capacity.filter(|(_, expires)| now < *expires).map(|(rate, _)| rate)
     }
 }

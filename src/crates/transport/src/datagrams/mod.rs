@@ -122,7 +122,7 @@ pub(crate) struct Datagrams {
 }
 
 impl Datagrams {
-    pub fn handle_timeout(&mut self, now: Mono, budget: &Arc<Budget>) {
+    pub(crate) fn handle_timeout(&mut self, now: Mono, budget: &Arc<Budget>) {
         let Self { flows, sequences, inbox, memory, .. } = self;
         flows.sweep(now);
         sequences.expire(now);
@@ -133,28 +133,28 @@ impl Datagrams {
             memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > KEPT_BYTES;
     }
 
-    pub fn poll_timeout(&self) -> Option<Mono> {
+    pub(crate) fn poll_timeout(&self) -> Option<Mono> {
         self.inbox.resequencer.due
     }
 
-    pub fn on_piece_acked(&mut self, index: u64) {
+    pub(crate) fn on_piece_acked(&mut self, index: u64) {
         self.sequences.remove(index);
     }
 
     /// Returns whether a frame is a piece that will not be sent again.
-    pub fn is_final(&mut self, frame: &SentFrame) -> bool {
+    pub(crate) fn is_final(&mut self, frame: &SentFrame) -> bool {
         matches!(*frame, SentFrame::Piece(index)
             if self.sequences.get(index).is_none_or(|piece| piece.origin.order == Order::Brief))
     }
 
-    pub fn on_piece_lost(&mut self, index: u64) {
+    pub(crate) fn on_piece_lost(&mut self, index: u64) {
         self.sequences.on_lost(index);
     }
 }
 
 impl Multiplexer {
     /// Sets whether the outer header carries each datagram's DSCP.
-    pub fn set_shows_dscp(&mut self, shows_dscp: bool) {
+    pub(crate) fn set_shows_dscp(&mut self, shows_dscp: bool) {
         self.datagrams.shows_dscp = shows_dscp;
     }
 
@@ -236,7 +236,7 @@ impl Multiplexer {
     }
 
     /// Returns the DSCP and the ECN bits for the outer header of the packet that was polled last.
-    pub fn sent_tos(&self) -> u8 {
+    pub(crate) fn sent_tos(&self) -> u8 {
         self.datagrams.sent_tos
     }
 

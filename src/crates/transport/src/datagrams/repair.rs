@@ -155,7 +155,7 @@ pub(super) struct Protector {
 
 impl Protector {
     /// Updates the loss rate. The packets that met a peak of the queue do not count, because parity cannot help them.
-    pub fn on_ack(&mut self, counts: PacketCounts, is_peak: bool) {
+    pub(crate) fn on_ack(&mut self, counts: PacketCounts, is_peak: bool) {
         let Self { older, latest, lasting, .. } = self;
         let before = std::mem::replace(&mut self.counted, counts);
         let (packets, lost) = ((counts.settled - before.settled) as f64, counts.lost as f64 - before.lost as f64);
@@ -180,28 +180,28 @@ impl Protector {
     }
 
     /// Returns the most packets in a row that parity repairs.
-    pub fn repairable(&self) -> usize {
+    pub(crate) fn repairable(&self) -> usize {
         self.covers.ceil() as usize
     }
 
     /// Returns whether the packets so far have left some of the path's room unused.
-    pub fn has_credit(&self, now: Mono) -> bool {
+    pub(crate) fn has_credit(&self, now: Mono) -> bool {
         self.credit.0 + (now - self.credit.1).as_secs_f64() > 0.0
     }
 
-    pub fn has_download(&self, now: Mono) -> bool {
+    pub(crate) fn has_download(&self, now: Mono) -> bool {
         now < self.has_download_until
     }
 
     /// Frees the long span's packets once the downloads have ended.
-    pub fn release(&mut self, now: Mono) {
+    pub(crate) fn release(&mut self, now: Mono) {
         if !self.has_download(now) {
             self.encoders[Group::LongSpan as usize] = None;
         }
     }
 
     /// Counts a packet of data or parity against the path's room.
-    pub fn on_sent(&mut self, now: Mono, bytes: u64, room: Option<f64>) {
+    pub(crate) fn on_sent(&mut self, now: Mono, bytes: u64, room: Option<f64>) {
         let (credit, most) = (self.credit.0 + (now - self.credit.1).as_secs_f64(), CREDIT_MAX.as_secs_f64());
         self.credit = (room.map_or(most, |rate| (credit.min(most) - bytes as f64 / rate).max(-most)), now);
     }
@@ -254,7 +254,15 @@ impl Protector {
     }
 
     /// Wraps the frames from `start` on in a PROTECTED frame, which the next parity covers, if they need that.
-    pub fn protect(&mut self, now: Mono, content: Content, path: PathState, dscp: u8, out: &mut Vec<u8>, start: usize) {
+    pub(crate) fn protect(
+        &mut self,
+        now: Mono,
+        content: Content,
+        path: PathState,
+        dscp: u8,
+        out: &mut Vec<u8>,
+        start: usize,
+    ) {
         let (end, frames) = (out.len(), &out[start..]);
         let credit = if path.room.is_some() { self.credit.0 + (now - self.credit.1).as_secs_f64() } else { f64::MAX };
         if matches!(content, Content::Download { .. } | Content::Mixed) {
@@ -305,12 +313,12 @@ impl Protector {
     }
 
     /// Returns when the next parity is due, and whether it belongs to a light flow.
-    pub fn due(&self) -> Option<(Mono, bool)> {
+    pub(crate) fn due(&self) -> Option<(Mono, bool)> {
         self.encoders.iter().flatten().filter_map(|encoder| Some((encoder.due()?, encoder.is_light))).min()
     }
 
     /// Appends a REPAIR frame if one is due, and returns the DSCP of the last packet that it covers.
-    pub fn put_parity(&mut self, now: Mono, out: &mut Vec<u8>) -> u8 {
+    pub(crate) fn put_parity(&mut self, now: Mono, out: &mut Vec<u8>) -> u8 {
         let mut encoders = self.encoders.iter_mut().flatten();
         let Some(encoder) = encoders.find(|encoder| encoder.due().is_some_and(|due| due <= now)) else {
             return 0;
@@ -333,7 +341,7 @@ impl Protector {
     }
 
     /// Forgets the packets sent so far, which would be stale when parity repaired them.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.encoders = Default::default();
     }
 }
@@ -349,18 +357,18 @@ pub(super) struct Repairer {
 }
 
 impl Repairer {
-    pub fn new(span: Span) -> Self {
+    pub(crate) fn new(span: Span) -> Self {
         Self { span, used_at: Mono::default(), solver: Solver::new(span), seen: Replay::new(), newest: 0 }
     }
 
     /// Frees the long span's packets once the downloads have ended.
-    pub fn release(&mut self, now: Mono) {
+    pub(crate) fn release(&mut self, now: Mono) {
         if self.span == Span::Long && now - self.used_at > DOWNLOAD_PAUSE_MAX {
             self.solver = Solver::new(self.span);
         }
     }
 
-    pub fn on_protected(&mut self, number: u32, frames: &[u8], mut deliver: impl FnMut(&[u8], bool)) {
+    pub(crate) fn on_protected(&mut self, number: u32, frames: &[u8], mut deliver: impl FnMut(&[u8], bool)) {
         let ahead = number.wrapping_sub(self.newest as u32) as i32;
         let Some(number) = self.newest.checked_add_signed(ahead.into()).filter(|n| self.seen.is_fresh(*n)) else {
             return;
@@ -373,7 +381,7 @@ impl Repairer {
         self.deliver_solved(solved, deliver);
     }
 
-    pub fn on_parity(&mut self, bytes: &[u8], deliver: impl FnMut(&[u8], bool)) {
+    pub(crate) fn on_parity(&mut self, bytes: &[u8], deliver: impl FnMut(&[u8], bool)) {
         let reach = self.span.packets();
         let Some(parity) = Parity::decode(self.span, self.newest + reach, bytes) else { return };
         let solved = self.solver.parity(&parity, |number| number + reach >= self.newest && self.seen.is_fresh(number));

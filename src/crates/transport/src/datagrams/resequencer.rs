@@ -147,7 +147,13 @@ pub(super) struct Resequencer {
 }
 
 impl Resequencer {
-    pub fn push(&mut self, now: Mono, piece: Piece<'_>, arrival: Arrival, mut deliver: impl FnMut(&[u8], Arrival)) {
+    pub(crate) fn push(
+        &mut self,
+        now: Mono,
+        piece: Piece<'_>,
+        arrival: Arrival,
+        mut deliver: impl FnMut(&[u8], Arrival),
+    ) {
         let is_full = self.is_short || self.bytes >= MEMORY_MAX_BYTES;
         // Each flow may begin a sequence of either order in the shortest persistence, and a crowded table keeps one for at most
         // three times the longest. So only a sender that breaks the rules reaches this limit.
@@ -190,7 +196,7 @@ impl Resequencer {
         self.bytes += sequence.memory();
     }
 
-    pub fn handle_timeout(&mut self, now: Mono, mut deliver: impl FnMut(&[u8], Arrival)) {
+    pub(crate) fn handle_timeout(&mut self, now: Mono, mut deliver: impl FnMut(&[u8], Arrival)) {
         if self.due.is_none_or(|due| now < due) && now - self.swept_at < PERSISTENCE_MAX {
             return;
         }

@@ -64,21 +64,21 @@ pub(super) struct Sequences {
 }
 
 impl Sequences {
-    pub fn has(&self, flow: u64) -> bool {
+    pub(crate) fn has(&self, flow: u64) -> bool {
         self.by_flow.contains_key(&flow)
     }
 
     /// Returns the number of pieces since the oldest one that is not acknowledged.
-    pub fn span(&self) -> usize {
+    pub(crate) fn span(&self) -> usize {
         self.pieces.len()
     }
 
-    pub fn admits(&self, flow: u64) -> bool {
+    pub(crate) fn admits(&self, flow: u64) -> bool {
         self.bytes < MEMORY_MAX_BYTES && (self.by_flow.len() < SEQUENCES_MAX || self.has(flow))
     }
 
     /// Appends as much of `packet` from `offset` on as fits into `room`. Returns the piece's index and its length.
-    pub fn put(
+    pub(crate) fn put(
         &mut self,
         origin: Origin,
         packet: &[u8],
@@ -111,11 +111,11 @@ impl Sequences {
         Some((self.base + self.pieces.len() as u64 - 1, data.len()))
     }
 
-    pub fn get(&mut self, index: u64) -> Option<&mut Unacked> {
+    pub(crate) fn get(&mut self, index: u64) -> Option<&mut Unacked> {
         self.pieces.get_mut(index.checked_sub(self.base)? as usize)?.as_mut()
     }
 
-    pub fn remove(&mut self, index: u64) -> Option<Unacked> {
+    pub(crate) fn remove(&mut self, index: u64) -> Option<Unacked> {
         let piece = self.pieces.get_mut(index.checked_sub(self.base)? as usize)?.take()?;
         self.bytes -= piece.frame.len();
         while self.pieces.pop_front_if(|piece| piece.is_none()).is_some() {
@@ -124,7 +124,7 @@ impl Sequences {
         Some(piece)
     }
 
-    pub fn on_lost(&mut self, index: u64) {
+    pub(crate) fn on_lost(&mut self, index: u64) {
         if self.get(index).is_some_and(|piece| piece.origin.order == Order::Brief) {
             self.remove(index);
         } else if self.get(index).is_some_and(|piece| !std::mem::replace(&mut piece.is_due, true)) {
@@ -141,7 +141,7 @@ impl Sequences {
         }
     }
 
-    pub fn expire(&mut self, now: Mono) {
+    pub(crate) fn expire(&mut self, now: Mono) {
         while self.get(self.base).is_some_and(|oldest| now >= oldest.origin.expires) {
             self.give_up(self.base);
         }

@@ -50,7 +50,7 @@ pub(super) struct Aliases {
 impl Aliases {
     /// Returns a client's alias, and assigns one if necessary. Returns `None` if its peer, which is one of `peers`, may
     /// have no more.
-    pub fn of(&mut self, owner: Owner, peers: usize, now: Mono) -> Option<IpAddr> {
+    pub(crate) fn of(&mut self, owner: Owner, peers: usize, now: Mono) -> Option<IpAddr> {
         if let Some(alias) = self.existing(owner.peer, owner.client) {
             self.touch(alias, now);
             return Some(alias);
@@ -71,7 +71,7 @@ impl Aliases {
     }
 
     /// Assigns `number` to `owner` and returns true, unless the number is invalid or taken, or the owner already has one.
-    pub fn claim(&mut self, number: u16, owner: Option<Owner>, now: Mono) -> bool {
+    pub(crate) fn claim(&mut self, number: u16, owner: Option<Owner>, now: Mono) -> bool {
         let is_free = (1..=MAX_ALIASES).contains(&number) && !self.by_number.contains_key(&number);
         if !is_free || owner.is_some_and(|owner| self.by_owner.contains_key(&owner)) {
             return false;
@@ -84,31 +84,31 @@ impl Aliases {
         true
     }
 
-    pub fn existing(&self, peer: PeerId, client: IpAddr) -> Option<IpAddr> {
+    pub(crate) fn existing(&self, peer: PeerId, client: IpAddr) -> Option<IpAddr> {
         self.by_owner.get(&Owner { peer, client }).map(|number| address(*number, client))
     }
 
-    pub fn owner(&self, alias: IpAddr) -> Option<Owner> {
+    pub(crate) fn owner(&self, alias: IpAddr) -> Option<Owner> {
         let owner = self.by_number.get(&number_of(alias)?)?.owner?;
         (owner.client.is_ipv4() == alias.is_ipv4()).then_some(owner)
     }
 
-    pub fn owners(&self) -> impl Iterator<Item = (u16, Owner)> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (u16, Owner)> {
         self.by_owner.iter().map(|(owner, number)| (*number, *owner))
     }
 
-    pub fn touch(&mut self, alias: IpAddr, now: Mono) {
+    pub(crate) fn touch(&mut self, alias: IpAddr, now: Mono) {
         if let Some(alias) = number_of(alias).and_then(|number| self.by_number.get_mut(&number)) {
             alias.used = now;
         }
     }
 
-    pub fn has_idle(&self, idle: Duration, now: Mono) -> bool {
+    pub(crate) fn has_idle(&self, idle: Duration, now: Mono) -> bool {
         self.by_number.values().any(|alias| now.saturating_since(alias.used) >= idle)
     }
 
     /// Frees the idle aliases whose numbers are not `tracked`, and returns whether there were any.
-    pub fn expire(&mut self, tracked: &BTreeSet<u16>, idle: Duration, now: Mono) -> bool {
+    pub(crate) fn expire(&mut self, tracked: &BTreeSet<u16>, idle: Duration, now: Mono) -> bool {
         let before = self.by_number.len();
         let is_over =
             |number: &u16, alias: &mut Alias| now.saturating_since(alias.used) >= idle && !tracked.contains(number);

@@ -55,7 +55,7 @@ pub(super) struct Flows {
 }
 
 impl Flows {
-    pub fn get(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
+    pub(crate) fn get(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
         self.rotate(now);
         if let Some((flow, used)) = self.young.get_mut(key) {
             *used = now;
@@ -67,7 +67,7 @@ impl Flows {
     }
 
     /// Like [`Self::get`], but also starts the flow by which a TFTP server answers a recent request.
-    pub fn get_for_reply(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
+    pub(crate) fn get_for_reply(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
         self.get(key, now).or_else(|| {
             let request =
                 FlowKey { numbers: Some((key.numbers.filter(|_| key.protocol == UDP)?.0, TFTP_PORT)), ..*key };
@@ -79,7 +79,7 @@ impl Flows {
     }
 
     /// Returns whether the flow is known and had a packet within `FLOW_PAUSE`. Otherwise it removes the flow from the table.
-    pub fn keep_if_active(&mut self, key: &FlowKey, now: Mono) -> bool {
+    pub(crate) fn keep_if_active(&mut self, key: &FlowKey, now: Mono) -> bool {
         let is_active = self.young.get(key).or(self.old.get(key)).is_some_and(|(_, used)| now - *used < FLOW_PAUSE);
         if !is_active {
             self.remove(key);
@@ -87,28 +87,28 @@ impl Flows {
         is_active
     }
 
-    pub fn remove(&mut self, key: &FlowKey) {
+    pub(crate) fn remove(&mut self, key: &FlowKey) {
         self.young.remove(key);
         self.old.remove(key);
     }
 
-    pub fn retain(&mut self, keep: impl Fn(&FlowKey) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&FlowKey) -> bool) {
         self.young.retain(|key, _| keep(key));
         self.old.retain(|key, _| keep(key));
     }
 
     /// Returns each flow with the time of its last packet, without the entries for fragments.
-    pub fn iter(&self) -> impl Iterator<Item = (FlowKey, Flow, Mono)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (FlowKey, Flow, Mono)> {
         let whole = self.young.iter().chain(&self.old).filter(|(key, _)| key.numbers.is_some());
         whole.map(|(key, (flow, used))| (*key, *flow, *used))
     }
 
     /// Like [`Self::get`], but does not count as a packet of the flow.
-    pub fn peek(&self, key: &FlowKey) -> Option<Flow> {
+    pub(crate) fn peek(&self, key: &FlowKey) -> Option<Flow> {
         self.young.get(key).or_else(|| self.old.get(key)).map(|(flow, _)| *flow)
     }
 
-    pub fn insert(&mut self, key: FlowKey, flow: Flow, now: Mono) {
+    pub(crate) fn insert(&mut self, key: FlowKey, flow: Flow, now: Mono) {
         self.rotate(now);
         if self.young.len() >= MAX_FLOWS / 2 {
             self.old = std::mem::take(&mut self.young);
@@ -126,7 +126,7 @@ impl Flows {
     }
 
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.young.len() + self.old.len()
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Fragments {
 
 impl Fragments {
     /// Records a first fragment, and returns the fragments that have waited for it.
-    pub fn on_first(&mut self, now: Mono, id: DatagramId, kind: Kind) -> Vec<Vec<u8>> {
+    pub(crate) fn on_first(&mut self, now: Mono, id: DatagramId, kind: Kind) -> Vec<Vec<u8>> {
         self.expire(now);
         self.kinds.push_back((now, id, kind));
         let mut freed = vec![];
@@ -44,7 +44,7 @@ impl Fragments {
     }
 
     /// Returns the kind of a later fragment, or holds it if its first fragment has not arrived.
-    pub fn on_later(&mut self, now: Mono, id: DatagramId, fragment: &[u8]) -> Option<Kind> {
+    pub(crate) fn on_later(&mut self, now: Mono, id: DatagramId, fragment: &[u8]) -> Option<Kind> {
         self.expire(now);
         let kind = self.kinds.iter().rfind(|(_, of, _)| *of == id).map(|(.., kind)| *kind);
         if kind.is_none() {

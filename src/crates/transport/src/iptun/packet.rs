@@ -41,7 +41,7 @@ pub fn tos_of(packet: &[u8]) -> u8 {
 
 /// The ECN field of an IP header (RFC 3168 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ecn {
+pub(crate) enum Ecn {
     NotCapable = 0,
     Capable1 = 1,
     Capable0 = 2,
@@ -50,17 +50,17 @@ pub enum Ecn {
 
 impl Ecn {
     /// Reads the field from the two lowest bits.
-    pub fn from_bits(bits: u8) -> Self {
+    pub(crate) fn from_bits(bits: u8) -> Self {
         [Self::NotCapable, Self::Capable1, Self::Capable0, Self::CongestionExperienced][usize::from(bits & 3)]
     }
 
-    pub fn of(packet: &[u8]) -> Self {
+    pub(crate) fn of(packet: &[u8]) -> Self {
         Self::from_bits(tos_of(packet))
     }
 
     /// Passes the mark of an outer header on to the packet inside (RFC 6040 §4.2). A packet that is not ECN-capable is
     /// left alone rather than dropped: its outer header was not capable either, so only a faulty router marks it.
-    pub fn apply_to(self, packet: &mut [u8]) {
+    pub(crate) fn apply_to(self, packet: &mut [u8]) {
         let is_marked = matches!(self, Self::CongestionExperienced | Self::Capable1);
         if !is_marked || matches!(Self::of(packet), Self::NotCapable | Self::CongestionExperienced) {
             return;
@@ -284,7 +284,7 @@ impl Header {
     }
 
     /// Recomputes the checksum of a complete ICMP message.
-    pub fn seal_icmp(&self, packet: &mut [u8]) {
+    pub(crate) fn seal_icmp(&self, packet: &mut [u8]) {
         let at = self.transport + 2;
         if packet.len() < self.len || self.len < at + 2 {
             return;

@@ -15,7 +15,7 @@ use std::{
 
 /// How many of the latest tunnel messages one parity message can cover, which is also how far back the receiver tries
 /// to recover lost packets. This is 15 ms at 2,000 packets per second.
-pub const COVERAGE: u64 = 30;
+pub(crate) const COVERAGE: u64 = 30;
 /// The maximum age of a packet that parity covers. At low packet rates, older packets would be recovered too late to be
 /// useful.
 const COVERAGE_TIME: Duration = Duration::from_millis(50);
@@ -129,7 +129,7 @@ pub struct Parity {
 }
 
 impl Parity {
-    pub fn encode_to(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_to(&self, out: &mut Vec<u8>) {
         out.push(self.row);
         out.extend_from_slice(&(self.newest as u32).to_be_bytes());
         out.extend_from_slice(&self.covered.to_be_bytes());
@@ -166,7 +166,7 @@ struct Sent {
 
 /// The recently sent packets that the next parity message covers.
 #[derive(Default)]
-pub struct Window {
+pub(crate) struct Window {
     span: Span,
     packets: VecDeque<Sent>,
     /// The buffers of packets that are too old for parity to cover, kept for reuse.
@@ -175,20 +175,20 @@ pub struct Window {
 
 impl Window {
     /// With a long span, the packets must have consecutive numbers.
-    pub fn new(span: Span) -> Self {
+    pub(crate) fn new(span: Span) -> Self {
         Self { span, ..Self::default() }
     }
 
-    pub fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Span {
         self.span
     }
 
-    pub fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
+    pub(crate) fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
         self.push_within(now, number, packet, COVERAGE_TIME, self.span.packets());
     }
 
     /// Adds a packet, and stops covering those that are older than `age` or not among the latest `count` numbers.
-    pub fn push_within(&mut self, now: Mono, number: u64, packet: &[u8], age: Duration, count: u64) {
+    pub(crate) fn push_within(&mut self, now: Mono, number: u64, packet: &[u8], age: Duration, count: u64) {
         let count = count.min(self.span.packets());
         while let Some(old) = self.packets.pop_front_if(|p| p.number + count <= number || now - p.at > age) {
             self.spare.push(old.chunks);
@@ -198,14 +198,14 @@ impl Window {
     }
 
     /// Returns the length in bytes of the longest packet that the next parity message covers.
-    pub fn longest(&self) -> usize {
+    pub(crate) fn longest(&self) -> usize {
         self.packets.iter().map(|p| p.len).max().unwrap_or(0)
     }
 
     /// Computes a parity message over the recently sent packets of one size class, or returns `None` if all are too
     /// old. `row` selects the coefficients. `latest` is the counter of the last message sent to the peer in any size
     /// class.
-    pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
+    pub(crate) fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
         let (mut adder, mut sum, mut covered, mut longest) = (Adder::default(), vec![], 0, 0);
         for packet in self.packets.iter().filter(|p| p.number + self.span.packets() > latest) {
@@ -288,19 +288,19 @@ impl Arrived {
 /// Recovers lost tunnel packets by solving the linear equations that parity messages provide. The equations are kept in
 /// reduced row echelon form: the oldest missing packet of each equation appears in no other equation.
 #[derive(Default)]
-pub struct Solver {
+pub(crate) struct Solver {
     arrived: Arrived,
     equations: Vec<Equation>,
 }
 
 impl Solver {
-    pub fn new(span: Span) -> Self {
+    pub(crate) fn new(span: Span) -> Self {
         Self { arrived: Arrived { span, slots: vec![] }, equations: vec![] }
     }
 
     /// Drops the equations from received parity that are too old to recover a useful packet. `newest` is the highest
     /// message counter received.
-    pub fn forget(&mut self, newest: u64) {
+    pub(crate) fn forget(&mut self, newest: u64) {
         let recovery_depth = self.arrived.span.recovery_depth();
         self.equations
             .retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + recovery_depth >= newest));
@@ -308,7 +308,7 @@ impl Solver {
 
     /// Records a received packet. Returns the lost packets that can now be recovered, each with its counter and with
     /// trailing zero padding.
-    pub fn arrived(&mut self, number: u64, packet: &[u8]) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn arrived(&mut self, number: u64, packet: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.arrived.insert(number, packet);
         if !self.equations.iter().any(|e| e.factors.contains_key(&number)) {
             return vec![];
@@ -319,7 +319,7 @@ impl Solver {
 
     /// Records a parity message and returns the recovered packets, like [`Self::arrived`]. `is_missing` tells whether a
     /// packet has not arrived and is still worth recovering.
-    pub fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
         let missing: Vec<u64> = parity.numbers().filter(|number| self.arrived.get(*number).is_none()).collect();
         // Either nothing is missing, or more than parity ever makes up for, or it covers a packet that is no longer stored.
         if !(1..=u32::BITS as usize).contains(&missing.len()) || missing.into_iter().any(|number| !is_missing(number)) {

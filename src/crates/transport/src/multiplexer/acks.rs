@@ -47,29 +47,29 @@ pub(crate) struct Acks {
 }
 
 impl Acks {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { overtaking_until: now, sent_at: now, lowest: [u64::MAX; REPEATS], ..Self::default() }
     }
 
-    pub fn largest(&self) -> Option<u64> {
+    pub(crate) fn largest(&self) -> Option<u64> {
         self.largest.map(|(number, _)| number)
     }
 
-    pub fn contains(&self, number: u64) -> bool {
+    pub(crate) fn contains(&self, number: u64) -> bool {
         self.largest().is_some_and(|largest| number <= largest) && self.received.contains(number)
     }
 
-    pub fn due(&self) -> Option<Mono> {
+    pub(crate) fn due(&self) -> Option<Mono> {
         self.due
     }
 
-    pub fn expect_overtaking(&mut self, now: Mono) {
+    pub(crate) fn expect_overtaking(&mut self, now: Mono) {
         self.overtaking_until = now + OVERTAKING_LASTS;
     }
 
     /// Records a received packet. If it opens a gap in the packet numbers, returns the length of an earlier gap that is too
     /// old for reordered packets to fill, and therefore was a loss burst.
-    pub fn on_packet(&mut self, now: Mono, number: u64, is_ack_eliciting: bool, rtt: Duration) -> Option<u64> {
+    pub(crate) fn on_packet(&mut self, now: Mono, number: u64, is_ack_eliciting: bool, rtt: Duration) -> Option<u64> {
         self.received.insert(number, number + 1);
         self.lowest[0] = self.lowest[0].min(number);
         if self.received.len() > RANGES_MAX {
@@ -101,7 +101,7 @@ impl Acks {
     /// Returns an ACK frame if any packet is unacknowledged, and resets the ACK timer. The second value is the packet number for
     /// a LATEST frame, if one is needed. `recovered` counts the packets rebuilt from parity so far. `feedback` gets its
     /// arrival time here.
-    pub fn poll(&mut self, now: Mono, recovered: u64, feedback: Feedback) -> Option<(Ack, Option<u64>)> {
+    pub(crate) fn poll(&mut self, now: Mono, recovered: u64, feedback: Feedback) -> Option<(Ack, Option<u64>)> {
         let (timed, arrived) = self.latest.or(self.largest).filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);

@@ -29,27 +29,27 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.flows[0].len() + self.flows[1].len() + self.flows[2].len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.order.iter().flat_map(|class| &self.flows[*class as usize])
     }
 
-    pub fn front_class(&self) -> Option<TrafficClass> {
+    pub(crate) fn front_class(&self) -> Option<TrafficClass> {
         self.order.into_iter().find(|class| !self.flows[*class as usize].is_empty())
     }
 
-    pub fn front(&self) -> Option<&T> {
+    pub(crate) fn front(&self) -> Option<&T> {
         self.flows[self.front_class()? as usize].front()
     }
 
-    pub fn push_back(&mut self, flow: T, class: TrafficClass) {
+    pub(crate) fn push_back(&mut self, flow: T, class: TrafficClass) {
         self.flows[class as usize].push_back(flow);
         // Move an idle class up to the current virtual time, so that it cannot claim the turns that it did not use.
         self.due[class as usize] = self.due[class as usize].max(self.now);
@@ -57,7 +57,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes and returns the flow at this position of [`Self::iter`], and charges its class for one turn.
-    pub fn remove(&mut self, mut at: usize) -> Option<T> {
+    pub(crate) fn remove(&mut self, mut at: usize) -> Option<T> {
         for class in self.order {
             if let Some(flow) = self.flows[class as usize].remove(at) {
                 // Charge from the current virtual time, so that a class that waited for another path cannot claim missed turns.
@@ -71,7 +71,7 @@ impl<T> FairQueue<T> {
         None
     }
 
-    pub fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
         self.flows.iter_mut().for_each(|flows| flows.retain(&keeps));
     }
 

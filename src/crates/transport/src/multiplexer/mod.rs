@@ -17,7 +17,7 @@ pub(crate) mod uplink_load;
 
 pub use crate::streams::{Progress, StreamEvent};
 pub use paths::{Duty, Figures, PathId};
-pub use uplink_load::UplinkLoad;
+pub(crate) use uplink_load::UplinkLoad;
 
 use crate::{
     budget::Budget,
@@ -102,7 +102,7 @@ impl Multiplexer {
     }
 
     /// Sets whether this end opens parity groups. Without them it sends neither parity nor copies of parity.
-    pub fn set_parity(&mut self, is_enabled: bool) {
+    pub(crate) fn set_parity(&mut self, is_enabled: bool) {
         self.sends_parity = is_enabled;
         self.spaces.all.iter_mut().for_each(|space| space.encoder.is_enabled = is_enabled);
     }

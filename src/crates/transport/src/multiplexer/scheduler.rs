@@ -38,7 +38,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub fn want_overflow(&mut self, now: Mono) {
+    pub(crate) fn want_overflow(&mut self, now: Mono) {
         self.overflow_until = Some(now + OVERFLOW_AFTER);
     }
 }
@@ -105,7 +105,7 @@ impl Multiplexer {
     }
 
     /// Returns until when the overflow paths should take data, because the others do not keep up.
-    pub fn wants_overflow_until(&self) -> Option<Mono> {
+    pub(crate) fn wants_overflow_until(&self) -> Option<Mono> {
         self.scheduler.overflow_until
     }
 

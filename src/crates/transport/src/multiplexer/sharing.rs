@@ -71,7 +71,7 @@ pub(super) struct Sharing {
 
 impl Sharing {
     /// Forgets what is known about a path that now leads between other addresses.
-    pub fn forget(&mut self, id: PathId) {
+    pub(crate) fn forget(&mut self, id: PathId) {
         self.pairs.retain(|(first, second), _| *first != id && *second != id);
         self.floors.remove(&id);
     }

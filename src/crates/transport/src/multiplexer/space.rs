@@ -95,7 +95,7 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    pub fn new(now: Mono, id: PathId, round_trip: Duration) -> Self {
+    pub(crate) fn new(now: Mono, id: PathId, round_trip: Duration) -> Self {
         Self {
             id,
             is_open: false,
@@ -139,29 +139,29 @@ impl Space {
         }
     }
 
-    pub fn takes_streams(&self) -> bool {
+    pub(crate) fn takes_streams(&self) -> bool {
         self.is_open && self.duty.takes_streams
     }
 
-    pub fn takes_data(&self) -> bool {
+    pub(crate) fn takes_data(&self) -> bool {
         self.is_open && (self.duty.takes_streams || self.duty.takes_datagrams)
     }
 
     /// Returns what it costs to use the path. Lower is better.
-    pub fn cost(&self) -> (u8, bool) {
+    pub(crate) fn cost(&self) -> (u8, bool) {
         (self.duty.rank, self.duty.is_metered)
     }
 
-    pub fn round_trip(&self) -> Duration {
+    pub(crate) fn round_trip(&self) -> Duration {
         self.congestion.rtt.smoothed()
     }
 
-    pub fn ping(&mut self) {
+    pub(crate) fn ping(&mut self) {
         self.ping_due = true;
         self.probes = self.probes.max(1);
     }
 
-    pub fn packet_counts(&self) -> PacketCounts {
+    pub(crate) fn packet_counts(&self) -> PacketCounts {
         let PacketCounts { settled, lost } = self.sent_packets.counts;
         PacketCounts { settled, lost: lost + self.recovered_reported }
     }
@@ -176,30 +176,30 @@ pub(crate) struct Spaces {
 }
 
 impl Spaces {
-    pub fn is_single(&self) -> bool {
+    pub(crate) fn is_single(&self) -> bool {
         self.all.len() == 1
     }
 
-    pub fn add(&mut self, space: Space) {
+    pub(crate) fn add(&mut self, space: Space) {
         self.positions[usize::from(space.id.0)] = self.all.len() as u8;
         self.all.push(space);
     }
 
-    pub fn get(&self, id: PathId) -> Option<&Space> {
+    pub(crate) fn get(&self, id: PathId) -> Option<&Space> {
         self.all.iter().find(|space| space.id == id)
     }
 
-    pub fn get_mut(&mut self, id: PathId) -> Option<&mut Space> {
+    pub(crate) fn get_mut(&mut self, id: PathId) -> Option<&mut Space> {
         self.all.iter_mut().find(|space| space.id == id)
     }
 
     /// Returns the paths that are given stream data.
-    pub fn active(&self) -> impl Iterator<Item = &Space> {
+    pub(crate) fn active(&self) -> impl Iterator<Item = &Space> {
         self.all.iter().filter(|space| space.takes_streams())
     }
 
     /// Returns the path that short messages take.
-    pub fn quickest(&self) -> Option<&Space> {
+    pub(crate) fn quickest(&self) -> Option<&Space> {
         self.active().min_by_key(|space| (space.duty.rank, space.round_trip()))
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn period_of(now: Mono) -> u64 {
 
 /// The traffic of all sessions on one of the host's uplinks.
 #[derive(Default)]
-pub struct UplinkLoad {
+pub(crate) struct UplinkLoad {
     call_until: AtomicU64,
     crowded_until: [AtomicU64; 2],
     /// For each direction, the sums of the latest even and odd period.
@@ -153,12 +153,12 @@ impl Presence {
     }
 
     /// Returns what an ACK frame says about the uplink.
-    pub fn feedback(&self) -> Feedback {
+    pub(crate) fn feedback(&self) -> Feedback {
         let other_kbytes = self.other_kbytes[Direction::In as usize];
         Feedback { cross_traffic: self.inbound, other_kbytes, ..Feedback::default() }
     }
 
-    pub fn count(&mut self, direction: Direction, bytes: usize) {
+    pub(crate) fn count(&mut self, direction: Direction, bytes: usize) {
         self.bytes[direction as usize] += bytes as u64;
     }
 }
@@ -186,7 +186,7 @@ impl Spaces {
 
 impl Multiplexer {
     /// Sets the uplink whose load an opened path adds to and reads. All sessions that share it must use the same clock.
-    pub fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
+    pub(crate) fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
         if let Some(space) = self.spaces.get_mut(path) {
             space.presence.uplink = uplink;
         }

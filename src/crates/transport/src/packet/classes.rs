@@ -33,7 +33,7 @@ pub(crate) struct Classes {
 
 impl Classes {
     /// Returns the class of the packet with this number.
-    pub fn of(&mut self, dscp: u8, number: u64) -> &mut Class {
+    pub(crate) fn of(&mut self, dscp: u8, number: u64) -> &mut Class {
         let at = self.all.iter().position(|class| class.dscp == dscp).unwrap_or_else(|| {
             self.all.push(Class { dscp, cursor: number, ..Class::default() });
             self.all.len() - 1
@@ -42,7 +42,7 @@ impl Classes {
     }
 
     /// Counts a packet that is being sent, which may make its class the leader, and returns whether its class leads.
-    pub fn leads(&mut self, dscp: u8, bytes: u64) -> bool {
+    pub(crate) fn leads(&mut self, dscp: u8, bytes: u64) -> bool {
         let votes = if dscp == 0 { UNMARKED_WEIGHT * bytes } else { bytes };
         (self.leader, self.majority) = match self.majority.checked_sub(votes) {
             _ if dscp == self.leader => (dscp, (self.majority + votes).min(MAJORITY_MAX_BYTES)),

@@ -51,17 +51,17 @@ pub(crate) struct LossRate {
 }
 
 impl LossRate {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { random: None, burst: 1.0 }
     }
 
     /// Records a burst of this many consecutive lost packets.
-    pub fn record_burst(&mut self, packets: u64) {
+    pub(crate) fn record_burst(&mut self, packets: u64) {
         self.burst += (packets.min(BURST_MAX) as f64 - self.burst) * BURSTS_FADE;
     }
 
     /// Returns whether a packet sent right after a lost packet is likely to be lost too.
-    pub fn comes_in_bursts(&self) -> bool {
+    pub(crate) fn comes_in_bursts(&self) -> bool {
         self.burst >= 2.0
     }
 
@@ -115,27 +115,27 @@ pub(crate) struct ParityEncoder {
 }
 
 impl ParityEncoder {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { is_enabled: true, ..Self::default() }
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.packets > 0
     }
 
-    pub fn deadline(&self) -> Option<Mono> {
+    pub(crate) fn deadline(&self) -> Option<Mono> {
         let delay = if self.packets > GROUP_MAX { 2 * GROUP_DELAY } else { GROUP_DELAY };
         self.is_open().then(|| self.since + delay)
     }
 
     /// Returns whether a kcp packet that is sent now should start or continue a group of packets that parity protects.
-    pub fn wants(&self, loss: &LossRate, is_urgent: bool) -> bool {
+    pub(crate) fn wants(&self, loss: &LossRate, is_urgent: bool) -> bool {
         self.is_open() || (self.is_enabled && is_urgent && loss.parity_for(1) > 0)
     }
 
     /// Adds a sent packet to the open parity group and returns whether the group is full. Packet numbers must be
     /// consecutive.
-    pub fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
+    pub(crate) fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
         if !self.is_open() {
             self.base = number;
             self.since = now;
@@ -149,7 +149,7 @@ impl ParityEncoder {
 
     /// Closes the open parity group and returns its first packet number, its packet count and its parity. Parity is
     /// computed only if `is_awaited`, meaning that the data is latency-sensitive.
-    pub fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
+    pub(crate) fn close(&mut self, loss: &LossRate, is_awaited: bool) -> (u64, u64, Vec<Parity>) {
         let count = if is_awaited { loss.parity_for(self.packets) } else { 0 };
         let parity = self.encode(count).unwrap_or_default();
         (self.base, std::mem::take(&mut self.packets) as u64, parity)
@@ -243,18 +243,18 @@ pub(crate) struct ParityDecoder {
 }
 
 impl ParityDecoder {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { newest_parity: FIRST_KEPT, ..Self::default() }
     }
 
     /// Records that a packet arrived after it had been rebuilt, because its parity overtook it.
-    pub fn on_late_original(&mut self) {
+    pub(crate) fn on_late_original(&mut self) {
         self.late += 1;
     }
 
     /// Stores the payload of a data packet. Returns the number and payload of each lost packet that can now be
     /// recovered.
-    pub fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn arrived(&mut self, number: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
         self.newest = self.newest.max(number);
         if self.newest > self.newest_parity + SILENT_AFTER {
             if !self.payloads.0.is_empty() || !self.groups.is_empty() {
@@ -273,7 +273,7 @@ impl ParityDecoder {
 
     /// Stores the parity shard from packet `number`. Returns the number and payload of each lost packet that can now be
     /// recovered.
-    pub fn parity(&mut self, number: u64, parity: Parity) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn parity(&mut self, number: u64, parity: Parity) -> Vec<(u64, Vec<u8>)> {
         let Parity { base, data, count, index, shard } = parity;
         let sane = usize::from(data) <= LONG_GROUP_MAX && usize::from(count) <= LONG_PARITY_MAX && base < number;
         if !sane || base + KEPT_PACKETS <= self.newest || shard.len() > SOURCE_MAX_BYTES + 3 {

@@ -186,11 +186,11 @@ pub(crate) const REPAIR_OVERHEAD_BYTES: usize = 11;
 pub(crate) const FRAGMENTS_MAX: u8 = 64;
 
 impl Frame<'_> {
-    pub fn is_ack_eliciting(&self) -> bool {
+    pub(crate) fn is_ack_eliciting(&self) -> bool {
         !matches!(self, Frame::Ack(_) | Frame::Received { .. } | Frame::Crowded | Frame::GivingWay | Frame::Latest(_))
     }
 
-    pub fn is_for_datagrams(&self) -> bool {
+    pub(crate) fn is_for_datagrams(&self) -> bool {
         matches!(
             self,
             Frame::Datagram(_)
@@ -202,7 +202,7 @@ impl Frame<'_> {
         )
     }
 
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
             Frame::Latest(number) => put_all(out, LATEST, &[*number]),

@@ -108,7 +108,7 @@ pub(crate) struct AckReport {
 
 impl AckReport {
     /// Empties the report of delivered and lost packets, but keeps its allocations.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         let Self { mut acked, mut lost, .. } = std::mem::take(self);
         acked.clear();
         lost.clear();
@@ -119,7 +119,7 @@ impl AckReport {
 impl SentPackets {
     /// Records a sent packet. Every packet number must be pushed, in order. `packet` is `None` if the packet is not
     /// ack-eliciting.
-    pub fn push(&mut self, now: Mono, number: u64, packet: Option<(SentPacket, SentFrames, bool)>) {
+    pub(crate) fn push(&mut self, now: Mono, number: u64, packet: Option<(SentPacket, SentFrames, bool)>) {
         debug_assert_eq!(number, self.base + self.packets.len() as u64);
         if let Some((sent, ..)) = &packet {
             self.last_sent_at = Some(sent.at);
@@ -136,7 +136,7 @@ impl SentPackets {
     }
 
     /// Records that packet `last` is the final parity packet for the `count` packets from `base`.
-    pub fn on_parity_sent(&mut self, base: u64, count: u64, last: u64) {
+    pub(crate) fn on_parity_sent(&mut self, base: u64, count: u64, last: u64) {
         for number in base..base + count {
             if let Some(packet) = self.get_mut(number) {
                 packet.parity_end = last.max(number);
@@ -150,17 +150,17 @@ impl SentPackets {
     }
 
     /// Returns whether all `count` packets from `base` have been acknowledged.
-    pub fn all_acked(&mut self, base: u64, count: u64) -> bool {
+    pub(crate) fn all_acked(&mut self, base: u64, count: u64) -> bool {
         (base..base + count).all(|number| self.get_mut(number).is_none())
     }
 
-    pub fn is_outstanding(&self) -> bool {
+    pub(crate) fn is_outstanding(&self) -> bool {
         self.outstanding > 0
     }
 
     /// Processes an ACK frame and adds the results to `report`. `rebuilt` is how many of the acknowledged packets the
     /// peer recovered from parity.
-    pub fn on_ack(
+    pub(crate) fn on_ack(
         &mut self,
         now: Mono,
         ranges: &[(u64, u64)],
@@ -221,7 +221,7 @@ impl SentPackets {
     }
 
     /// Declares packets lost by the packet threshold or the time threshold.
-    pub fn find_lost(&mut self, now: Mono, congestion: &mut CongestionController, report: &mut AckReport) {
+    pub(crate) fn find_lost(&mut self, now: Mono, congestion: &mut CongestionController, report: &mut AckReport) {
         let Some(largest) = self.largest_acked else { return };
         let Lateness { packets, time } = self.reordering.get();
         self.memory = congestion.rtt.loss_delay(time) * 2;
@@ -265,7 +265,7 @@ impl SentPackets {
     }
 
     /// Forgets all sent packets, and adds the frames of those in flight to the lost ones in `report`.
-    pub fn abandon(&mut self, congestion: &mut CongestionController, report: &mut AckReport) {
+    pub(crate) fn abandon(&mut self, congestion: &mut CongestionController, report: &mut AckReport) {
         self.base += self.packets.len() as u64;
         self.cursor = self.base;
         self.outstanding = 0;
@@ -276,7 +276,7 @@ impl SentPackets {
     }
 
     /// Returns when the time threshold will next declare a packet lost.
-    pub fn loss_due(&self, congestion: &CongestionController) -> Option<Mono> {
+    pub(crate) fn loss_due(&self, congestion: &CongestionController) -> Option<Mono> {
         let waiting = self.classes.all.iter().filter(|class| Some(class.cursor) < self.largest_acked);
         let due = |class: &Class| {
             let packet = self.packets.get(class.cursor.checked_sub(self.base)? as usize)?.as_ref()?;
@@ -287,19 +287,19 @@ impl SentPackets {
 
     /// Returns the retransmittable frames of the oldest unacknowledged packet that has any. The session sends them
     /// again after a probe timeout (PTO).
-    pub fn oldest(&self) -> Option<&[SentFrame]> {
+    pub(crate) fn oldest(&self) -> Option<&[SentFrame]> {
         self.first_from(0).map(|(.., frames)| frames.as_slice())
     }
 
     /// Returns the send time of the oldest packet in flight that is newer than all acknowledged ones. MTU probes do not count.
-    pub fn first_unanswered_at(&self) -> Option<Mono> {
+    pub(crate) fn first_unanswered_at(&self) -> Option<Mono> {
         self.in_flight_from(self.largest_acked.map_or(0, |largest| largest + 1))
             .find(|(_, packet)| !packet.sent.is_mtu_probe)
             .map(|(_, packet)| packet.sent.at)
     }
 
     /// Returns the number, send time and frames of the first packet in flight from `number` on that has retransmittable frames.
-    pub fn first_from(&self, number: u64) -> Option<(u64, Mono, &SentFrames)> {
+    pub(crate) fn first_from(&self, number: u64) -> Option<(u64, Mono, &SentFrames)> {
         let (number, packet) = self.in_flight_from(number).find(|(_, packet)| !packet.frames.is_empty())?;
         Some((number, packet.sent.at, &packet.frames))
     }

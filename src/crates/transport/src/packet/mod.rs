@@ -39,10 +39,10 @@ use std::time::Duration;
 /// The largest UDP payload (dataplane.md §2), which fills an Ethernet frame with IPv4.
 pub const MTU_BYTES: usize = 1500 - 28;
 /// The UDP payload size that fits through most VPNs and tunnels.
-pub const COMMON_MTU_BYTES: usize = 1350;
+pub(crate) const COMMON_MTU_BYTES: usize = 1350;
 /// The UDP payload size that fits every path: IPv6's minimum MTU of 1280 bytes (RFC 8200 §5) minus 48 bytes of headers.
 pub const BASE_MTU_BYTES: usize = 1280 - 48;
-pub const SHORT_HEADER_BYTES: usize = 8;
+pub(crate) const SHORT_HEADER_BYTES: usize = 8;
 /// The maximum total size of the frames in one packet.
 pub const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - SHORT_HEADER_BYTES - TAG_BYTES;
 /// The maximum total size of the frames in a kcp packet that parity protects. It is below the normal maximum, because
@@ -65,6 +65,6 @@ pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
 
 /// Returns the size on the wire of a packet with this payload, including the kcp header, the tag, and the UDP and IPv4
 /// headers.
-pub const fn datagram_bytes(payload: usize) -> u64 {
+pub(crate) const fn datagram_bytes(payload: usize) -> u64 {
     (SHORT_HEADER_BYTES + payload + TAG_BYTES + 28) as u64
 }

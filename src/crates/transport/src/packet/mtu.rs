@@ -86,16 +86,16 @@ fn payload_of(bytes: u64) -> usize {
 }
 
 impl MtuDiscovery {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { confirmed: BASE, is_needed: true, probe_at: now, wait: PROBE_INTERVAL, ..Self::default() }
     }
 
-    pub fn restart(&mut self, now: Mono) {
+    pub(crate) fn restart(&mut self, now: Mono) {
         *self = Self { wants_exact: self.wants_exact, ..Self::new(now) };
     }
 
     /// Starts a search for the exact size, unless there has been one.
-    pub fn want_exact(&mut self) {
+    pub(crate) fn want_exact(&mut self) {
         self.is_needed = true;
         if !std::mem::replace(&mut self.wants_exact, true) {
             self.probe_at = Mono::default();
@@ -103,7 +103,7 @@ impl MtuDiscovery {
     }
 
     /// Tests whether the confirmed size still arrives, and whether a larger one does.
-    pub fn recheck(&mut self, now: Mono) {
+    pub(crate) fn recheck(&mut self, now: Mono) {
         if self.search.is_none() && self.verification.is_none() {
             self.verification = (self.confirmed > BASE).then(|| Verification { acked: 1, ..Verification::default() });
             self.wants_exact = true;
@@ -113,7 +113,7 @@ impl MtuDiscovery {
         }
     }
 
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.verification.is_none() && (self.is_exact || self.confirmed == LARGEST)
     }
 
@@ -121,31 +121,31 @@ impl MtuDiscovery {
         if self.verification.is_some() { BASE } else { self.confirmed }
     }
 
-    pub fn udp_payload(&self) -> usize {
+    pub(crate) fn udp_payload(&self) -> usize {
         self.confirmed as usize - IP_AND_UDP_BYTES
     }
 
     /// Returns the maximum total size in bytes of the frames in one packet.
-    pub fn payload_max(&self) -> usize {
+    pub(crate) fn payload_max(&self) -> usize {
         payload_of(self.usable())
     }
 
     /// Returns the path MTU.
-    pub fn confirmed(&self) -> u64 {
+    pub(crate) fn confirmed(&self) -> u64 {
         self.confirmed
     }
 
     /// Returns the maximum total size in bytes of the frames in a packet that parity may cover.
-    pub fn source_max(&self) -> usize {
+    pub(crate) fn source_max(&self) -> usize {
         self.payload_max() - PARITY_OVERHEAD_BYTES
     }
 
     /// Returns whether a datagram's size is one that data may have now.
-    pub fn fits(&self, bytes: u64) -> bool {
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
         bytes <= self.usable()
     }
 
-    pub fn probe_at(&self) -> Option<Mono> {
+    pub(crate) fn probe_at(&self) -> Option<Mono> {
         match &self.verification {
             // A silent path gets no probes.
             Some(verification) => (verification.acked > 0).then(|| verification.expires.unwrap_or_default()),
@@ -158,7 +158,7 @@ impl MtuDiscovery {
     }
 
     /// Returns the payload size of the next MTU probe, if one is due. A probe counts as lost after `timeout`.
-    pub fn poll_probe(&mut self, now: Mono, timeout: Duration, random_loss: f64) -> Option<usize> {
+    pub(crate) fn poll_probe(&mut self, now: Mono, timeout: Duration, random_loss: f64) -> Option<usize> {
         self.probe_at().filter(|at| *at <= now)?;
         if let Some(Verification { expires, failed_probes, acked, lost }) = self.verification {
             let is_congested = lost as f64 > CONGESTED_LOSS_FACTOR * random_loss * acked as f64;
@@ -217,7 +217,7 @@ impl MtuDiscovery {
     }
 
     /// Records the sizes of lost datagrams, the number of newly acknowledged ones, and the size of the largest of those.
-    pub fn on_report(&mut self, lost: &[u64], acked: u64, arrived: u64) {
+    pub(crate) fn on_report(&mut self, lost: &[u64], acked: u64, arrived: u64) {
         self.arrived = self.arrived.max(arrived);
         if arrived >= self.confirmed {
             self.verification = None;
@@ -256,13 +256,13 @@ impl MtuDiscovery {
 
     /// Handles the loss of data that is not retransmitted. If it was large and nothing as large has arrived since, probes of its
     /// size follow, which find a black hole as soon as retransmissions would.
-    pub fn on_final_loss(&mut self) {
+    pub(crate) fn on_final_loss(&mut self) {
         self.repeats_lost = self.lost > 0;
         self.is_repeat_due = self.repeats_lost;
     }
 
     /// Handles a probe timeout (PTO). `timeouts` is the number of consecutive timeouts.
-    pub fn on_timeout(&mut self, timeouts: u32) {
+    pub(crate) fn on_timeout(&mut self, timeouts: u32) {
         if timeouts >= TIMEOUTS_MAX && self.confirmed > BASE {
             self.verification = Some(Verification::default());
         }
@@ -270,7 +270,7 @@ impl MtuDiscovery {
 
     /// Handles a probe timeout with nothing to retransmit. Sparse datagrams would take long to reach `LOST_IN_A_ROW_MAX`, so
     /// after a large one was lost, the timeout counts as several more losses.
-    pub fn on_datagram_timeout(&mut self) {
+    pub(crate) fn on_datagram_timeout(&mut self) {
         if self.lost > 0 {
             self.lost += LOST_IN_A_ROW_MAX / 2 - 1;
         }

@@ -15,7 +15,7 @@ impl RangeSet {
         }
     }
 
-    pub fn insert(&mut self, start: u64, end: u64) {
+    pub(crate) fn insert(&mut self, start: u64, end: u64) {
         if start >= end {
             return;
         }
@@ -36,7 +36,7 @@ impl RangeSet {
         }
     }
 
-    pub fn remove(&mut self, start: u64, end: u64) {
+    pub(crate) fn remove(&mut self, start: u64, end: u64) {
         let first = self.find(start);
         let touched = self.0.range(first..).take_while(|(other, _)| *other < end).count();
         if touched > 0 && start < end {
@@ -47,23 +47,23 @@ impl RangeSet {
         }
     }
 
-    pub fn contains(&self, n: u64) -> bool {
+    pub(crate) fn contains(&self, n: u64) -> bool {
         self.0.get(self.find(n)).is_some_and(|(start, _)| *start <= n)
     }
 
     /// Returns the first subrange of `start..end` that is not in the set.
-    pub fn next_gap(&self, start: u64, end: u64) -> Option<(u64, u64)> {
+    pub(crate) fn next_gap(&self, start: u64, end: u64) -> Option<(u64, u64)> {
         let mut behind = self.0.range(self.find(start)..).peekable();
         let start = behind.next_if(|(held, _)| *held <= start).map_or(start, |(_, until)| *until);
         (start < end).then(|| (start, behind.next().map_or(end, |(next, _)| end.min(*next))))
     }
 
-    pub fn first(&self) -> Option<(u64, u64)> {
+    pub(crate) fn first(&self) -> Option<(u64, u64)> {
         self.0.front().copied()
     }
 
     /// Removes and returns at most `max` integers from the start of the first range.
-    pub fn take_first(&mut self, max: u64) -> Option<(u64, u64)> {
+    pub(crate) fn take_first(&mut self, max: u64) -> Option<(u64, u64)> {
         let (start, end) = self.0.pop_front()?;
         let cut = end.min(start.saturating_add(max));
         if cut < end {
@@ -72,25 +72,25 @@ impl RangeSet {
         Some((start, cut))
     }
 
-    pub fn pop_first(&mut self) -> Option<(u64, u64)> {
+    pub(crate) fn pop_first(&mut self) -> Option<(u64, u64)> {
         self.0.pop_front()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns the ranges, highest first.
-    pub fn descending(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(crate) fn descending(&self) -> impl Iterator<Item = (u64, u64)> {
         self.descending_to(0)
     }
 
     /// Returns the ranges that contain `lowest` or lie above it, highest first.
-    pub fn descending_to(&self, lowest: u64) -> impl ExactSizeIterator<Item = (u64, u64)> {
+    pub(crate) fn descending_to(&self, lowest: u64) -> impl ExactSizeIterator<Item = (u64, u64)> {
         self.0.range(self.find(lowest)..).rev().copied()
     }
 }

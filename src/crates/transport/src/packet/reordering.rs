@@ -32,16 +32,16 @@ pub(crate) struct Reordering {
 
 impl Reordering {
     /// Returns the greatest recent lateness.
-    pub fn get(&self) -> Lateness {
+    pub(crate) fn get(&self) -> Lateness {
         self.current.max(self.previous)
     }
 
     /// Records a packet that was acknowledged after a later one.
-    pub fn record(&mut self, lateness: Lateness) {
+    pub(crate) fn record(&mut self, lateness: Lateness) {
         self.current = self.current.max(Lateness { packets: lateness.packets.min(PACKETS_MAX), ..lateness });
     }
 
-    pub fn forget_old(&mut self, now: Mono) {
+    pub(crate) fn forget_old(&mut self, now: Mono) {
         if now - self.current_since >= MEMORY {
             self.previous = std::mem::take(&mut self.current);
             self.current_since = now;

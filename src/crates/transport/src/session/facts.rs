@@ -41,16 +41,16 @@ pub(super) struct Facts {
 
 impl Facts {
     /// Returns whether this end leads, which breaks ties between the two ends. The end with the lower public key leads.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.identity.public < self.key
     }
 
-    pub fn is_needed(&self, now: Mono) -> bool {
+    pub(crate) fn is_needed(&self, now: Mono) -> bool {
         self.is_wanted || now < self.kept_until
     }
 
     /// Returns the index of a path's remote IP in the peer's addresses, which are sorted best first. An unlisted one comes last.
-    pub fn place(&self, path: Path) -> usize {
+    pub(crate) fn place(&self, path: Path) -> usize {
         let ip = path.remote().map(|remote| remote.ip());
         self.addresses.iter().take_while(|listed| Some(listed.ip()) != ip).count()
     }
@@ -68,7 +68,7 @@ impl Facts {
     }
 
     /// Returns the path to an address through a slot, if there is one.
-    pub fn path(&self, slot: u8, port: LocalPort, remote: SocketAddr) -> Option<Path> {
+    pub(crate) fn path(&self, slot: u8, port: LocalPort, remote: SocketAddr) -> Option<Path> {
         let uplink = match self.follows_routing_table(remote.ip()) {
             true => (slot == UNNAMED).then_some(None)?,
             false => Some(self.uplinks_to(remote.ip()).find(|(_, uplink)| uplink.slot == slot)?.0),
@@ -77,7 +77,7 @@ impl Facts {
     }
 
     /// Returns the slot by which a path leaves, or `None` if the path cannot be used any more.
-    pub fn slot_of(&self, path: Path) -> Option<u8> {
+    pub(crate) fn slot_of(&self, path: Path) -> Option<u8> {
         let Path::Udp { uplink, remote, .. } = path else { return Some(UNNAMED) };
         match (uplink, self.follows_routing_table(remote.ip())) {
             (None, true) => Some(UNNAMED),
@@ -88,7 +88,7 @@ impl Facts {
 
     /// Returns the path on which to reply to a datagram. The uplink is chosen by the datagram's destination address, because
     /// Linux answers ARP for all its addresses on each interface. The arrival interface decides only if the address does not.
-    pub fn path_back(&self, arrival: Path) -> Result<Path, Reject> {
+    pub(crate) fn path_back(&self, arrival: Path) -> Result<Path, Reject> {
         let Path::Udp { uplink, local, port, remote } = arrival else { return Ok(arrival) };
         if self.follows_routing_table(remote.ip()) {
             return Ok(Path::Udp { uplink: None, local, port, remote });
@@ -100,7 +100,7 @@ impl Facts {
         Ok(Path::Udp { uplink: Some(best.ok_or(Reject::Uplink)?.0), local, port, remote })
     }
 
-    pub fn saved_rate(&self, slot: Option<u8>, path: Path) -> Option<SavedRate> {
+    pub(crate) fn saved_rate(&self, slot: Option<u8>, path: Path) -> Option<SavedRate> {
         let ip = path.remote()?.ip();
         self.remembered
             .iter()

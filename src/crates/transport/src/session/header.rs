@@ -35,26 +35,26 @@ pub fn addressee(datagram: &[u8]) -> Option<Addressee> {
 }
 
 impl Header {
-    pub fn read(datagram: &[u8]) -> Option<(Self, &[u8])> {
+    pub(crate) fn read(datagram: &[u8]) -> Option<(Self, &[u8])> {
         let (&[high, middle, low, kind, index @ ..], rest) = datagram.split_first_chunk::<BYTES>()?;
         let number = u32::from_be_bytes([0, high, middle, low]).into();
         Some((Self { kind: kind.checked_sub(MARK)?, index: u32::from_be_bytes(index), number }, rest))
     }
 
-    pub fn write(self, out: &mut Vec<u8>) {
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
         let [.., high, middle, low] = self.number.to_be_bytes();
         out.extend_from_slice(&[high, middle, low, MARK | self.kind]);
         out.extend_from_slice(&self.index.to_be_bytes());
     }
 
     /// Expands the packet number to the one nearest to the largest received (RFC 9000 §17.1).
-    pub fn expand(self, largest: Option<u64>) -> Self {
+    pub(crate) fn expand(self, largest: Option<u64>) -> Self {
         let lowest = largest.unwrap_or(0).saturating_sub(NUMBERS / 2);
         Self { number: lowest + self.number.wrapping_sub(lowest) % NUMBERS, ..self }
     }
 
     /// Returns the nonce, with the kind in its top byte. No sender gets near 2^56 packets, so two kinds never share a nonce.
-    pub fn nonce(self) -> u64 {
+    pub(crate) fn nonce(self) -> u64 {
         self.number ^ (u64::from(self.kind) << 56)
     }
 }

@@ -45,34 +45,34 @@ pub(super) struct KeyRing {
 }
 
 impl KeyRing {
-    pub fn has(&self, index: u32) -> bool {
+    pub(crate) fn has(&self, index: u32) -> bool {
         self.confirmed.iter().chain(&self.offered).any(|phase| phase.index == index)
             || self.attempts.iter().any(|attempt| attempt.index == index)
     }
 
     /// Returns the keys with which to send.
-    pub fn current(&self, now: Mono) -> Option<&Phase> {
+    pub(crate) fn current(&self, now: Mono) -> Option<&Phase> {
         self.confirmed.front().filter(|phase| now - phase.since < REJECT_AFTER)
     }
 
-    pub fn expire(&mut self, now: Mono) {
+    pub(crate) fn expire(&mut self, now: Mono) {
         self.confirmed.retain(|phase| now - phase.since < REJECT_AFTER);
         self.offered.retain(|phase| now - phase.since < REJECT_AFTER);
         self.attempts.retain(|attempt| now - attempt.at < RESPONSE_WITHIN);
     }
 
-    pub fn on_initiated(&mut self, attempt: Attempt) {
+    pub(crate) fn on_initiated(&mut self, attempt: Attempt) {
         self.attempts.push_front(attempt);
         self.attempts.truncate(HANDSHAKES_MAX);
     }
 
-    pub fn on_responded(&mut self, phase: Phase) {
+    pub(crate) fn on_responded(&mut self, phase: Phase) {
         self.offered.push_front(phase);
         self.offered.truncate(HANDSHAKES_MAX);
     }
 
     /// Reads a response, and returns its keys and the path of the initiation.
-    pub fn finish(&mut self, now: Mono, index: u32, noise: &[u8], aes: bool) -> Result<(Phase, Path), Reject> {
+    pub(crate) fn finish(&mut self, now: Mono, index: u32, noise: &[u8], aes: bool) -> Result<(Phase, Path), Reject> {
         let at = self.attempts.iter().position(|attempt| attempt.index == index).ok_or(Reject::Index)?;
         let hello = handshake::read(&mut self.attempts[at].state, noise)?;
         let Attempt { state, path, .. } = self.attempts.remove(at).ok_or(Reject::Index)?;
@@ -81,7 +81,7 @@ impl KeyRing {
     }
 
     /// Starts to send with new keys, and gives up the handshakes that could lead to another session.
-    pub fn confirm(&mut self, phase: Phase) {
+    pub(crate) fn confirm(&mut self, phase: Phase) {
         self.attempts = VecDeque::new();
         self.offered.retain(|other| other.hello.sender == phase.hello.sender);
         self.confirmed.push_front(phase);
@@ -89,7 +89,7 @@ impl KeyRing {
     }
 
     /// Decrypts a packet into `out`. If it is the first with offered keys, removes and returns them for the caller to confirm.
-    pub fn open(
+    pub(crate) fn open(
         &mut self,
         now: Mono,
         header: Header,
@@ -105,7 +105,7 @@ impl KeyRing {
 
 impl Phase {
     /// Appends a packet to `out`, whose payload `write` appends.
-    pub fn seal(&self, kind: u8, number: u64, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn seal(&self, kind: u8, number: u64, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let header = Header { kind, index: self.hello.index, number };
         header.write(out);
         let start = out.len();

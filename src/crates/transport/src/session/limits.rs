@@ -22,7 +22,7 @@ const BURST: Duration = Duration::from_secs(2);
 /// The capacity of the set of addresses at which peers have completed handshakes.
 const PROVEN_MAX: usize = 8192;
 
-pub struct HandshakeLimits {
+pub(crate) struct HandshakeLimits {
     announced: BTreeSet<IpAddr>,
     proven: Recent<IpAddr>,
     shared: TokenBucket,
@@ -39,7 +39,7 @@ impl Default for HandshakeLimits {
 }
 
 impl HandshakeLimits {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             announced: BTreeSet::new(),
             proven: Recent::new(PROVEN_MAX),
@@ -50,17 +50,17 @@ impl HandshakeLimits {
         }
     }
 
-    pub fn set_announced(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+    pub(crate) fn set_announced(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.announced = addresses.into_iter().map(source_prefix).collect();
     }
 
     /// Records an address at which a trusted peer has been shown to receive.
-    pub fn add_proven(&mut self, address: IpAddr) {
+    pub(crate) fn add_proven(&mut self, address: IpAddr) {
         self.proven.insert(source_prefix(address));
     }
 
     /// Returns whether an initiation from this address may be decrypted, and counts it if so.
-    pub fn admit(&mut self, now: Mono, from: IpAddr) -> bool {
+    pub(crate) fn admit(&mut self, now: Mono, from: IpAddr) -> bool {
         if now - self.pruned_at >= BURST {
             self.by_address.retain(|_, bucket| !bucket.debt(now).is_zero());
             self.pruned_at = now;

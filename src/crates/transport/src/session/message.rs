@@ -89,7 +89,7 @@ const TO_RELAY: u8 = 5;
 const FROM_RELAY: u8 = 6;
 
 impl<'a> Message<'a> {
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Challenge { probe, is_search } => {
                 out.extend([CHALLENGE, u8::from(*is_search)]);
@@ -112,14 +112,14 @@ impl<'a> Message<'a> {
 
     /// Returns whether this response and a challenge in return would exceed three times the datagram that has brought a
     /// message of `received` bytes (RFC 9000 §8).
-    pub fn amplifies(&self, received: usize) -> bool {
+    pub(crate) fn amplifies(&self, received: usize) -> bool {
         let mut encoded = vec![];
         self.encode(&mut encoded);
         encoded.len() + BARE_CHALLENGE_BYTES + 2 * SEALING_BYTES > 3 * (received + SEALING_BYTES)
     }
 
     /// Bytes after a message are ignored, so that a later release can add fields.
-    pub fn decode(mut payload: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode(mut payload: &'a [u8]) -> Option<Self> {
         let input = &mut payload;
         Some(match take(input)? {
             [CHALLENGE] => Self::Challenge { is_search: take(input)? != [0], probe: Probe::decode(input)? },
@@ -152,19 +152,19 @@ impl Probe {
 
 impl Announcement {
     /// Returns the slots through which this end can reach other networks.
-    pub fn slots(&self) -> impl Iterator<Item = u8> {
+    pub(crate) fn slots(&self) -> impl Iterator<Item = u8> {
         let usable = self.uplinks.iter().filter(|uplink| !uplink.addresses.is_empty());
         usable.map(|uplink| uplink.slot).chain(self.uplinks.is_empty().then_some(UNNAMED))
     }
 
     /// Returns an uplink's role, and whether it is metered. Without a slot, the preferred uplink is meant.
-    pub fn cost(&self, slot: Option<u8>) -> (UplinkRole, bool) {
+    pub(crate) fn cost(&self, slot: Option<u8>) -> (UplinkRole, bool) {
         let uplink = self.uplinks.iter().find(|uplink| slot.map_or(uplink.is_preferred, |slot| uplink.slot == slot));
         uplink.map(|uplink| (uplink.role, uplink.is_metered)).unwrap_or_default()
     }
 
     /// Returns whether both have the same uplinks with the same addresses.
-    pub fn has_addresses_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_addresses_of(&self, other: &Self) -> bool {
         let [own, other] = [self, other].map(|end| end.uplinks.iter().map(|uplink| (uplink.slot, &uplink.addresses)));
         own.eq(other)
     }

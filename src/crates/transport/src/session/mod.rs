@@ -24,9 +24,10 @@ mod peer;
 mod state;
 
 pub use facts::Remembered;
-pub use handshake::{Identity, Initiation, Responder};
+pub(crate) use handshake::Initiation;
+pub use handshake::{Identity, Responder};
 pub use header::{Addressee, addressee};
-pub use limits::HandshakeLimits;
+pub(crate) use limits::HandshakeLimits;
 pub use peer::Peer;
 
 use crate::multiplexer::{StreamEvent, Violation};

@@ -43,7 +43,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub fn new(now: Mono, handle: Handle, facts: &mut Facts) -> Self {
+    pub(crate) fn new(now: Mono, handle: Handle, facts: &mut Facts) -> Self {
         Self {
             handle,
             tag: Tag { instance: facts.identity.instance, random: facts.rng.bytes() },
@@ -62,11 +62,11 @@ impl Session {
         }
     }
 
-    pub fn peer_tag(&self) -> Option<Tag> {
+    pub(crate) fn peer_tag(&self) -> Option<Tag> {
         self.peer.map(|hello| hello.sender)
     }
 
-    pub fn with_paths<T>(
+    pub(crate) fn with_paths<T>(
         &mut self,
         now: Mono,
         facts: &mut Facts,
@@ -76,7 +76,7 @@ impl Session {
     }
 
     /// Handles a datagram whose index belongs to this session.
-    pub fn handle_datagram(
+    pub(crate) fn handle_datagram(
         &mut self,
         now: Mono,
         facts: &mut Facts,
@@ -176,7 +176,7 @@ impl Session {
         Ok(())
     }
 
-    pub fn handle_timeout(&mut self, now: Mono, facts: &mut Facts) {
+    pub(crate) fn handle_timeout(&mut self, now: Mono, facts: &mut Facts) {
         self.keys.expire(now);
         self.with_paths(now, facts, Paths::handle_timeout);
         self.multiplexer.handle_timeout(now);
@@ -191,19 +191,19 @@ impl Session {
         }
     }
 
-    pub fn poll_timeout(&self) -> Option<Mono> {
+    pub(crate) fn poll_timeout(&self) -> Option<Mono> {
         let all = [self.multiplexer.poll_timeout(), self.paths.poll_timeout(&self.multiplexer), self.rekey_at];
         all.into_iter().flatten().min()
     }
 
     /// Appends a packet with a message to `out`. Returns `None` if the session has no keys.
-    pub fn seal(&mut self, now: Mono, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> Option<()> {
+    pub(crate) fn seal(&mut self, now: Mono, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> Option<()> {
         self.keys.current(now)?.seal(MESSAGE, self.next_message, out, write);
         self.next_message += 1;
         Some(())
     }
 
-    pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
+    pub(crate) fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
         while let Some((transmit, message)) = self.paths.poll_message() {
             if self.seal(now, out, |out| message.encode(out)).is_some() {
                 return Some(transmit);

@@ -15,11 +15,11 @@ pub(crate) struct StreamIds {
 }
 
 impl StreamIds {
-    pub fn new(opens_even: bool) -> Self {
+    pub(crate) fn new(opens_even: bool) -> Self {
         Self { next: u64::from(!opens_even), opened: RangeSet::default() }
     }
 
-    pub fn open(&mut self) -> StreamId {
+    pub(crate) fn open(&mut self) -> StreamId {
         let id = self.next;
         self.next += 2;
         id
@@ -31,22 +31,22 @@ impl StreamIds {
     }
 
     /// Returns whether this end is the one that opens the stream with this ID.
-    pub fn is_own(&self, id: StreamId) -> bool {
+    pub(crate) fn is_own(&self, id: StreamId) -> bool {
         self.ordinal(id).is_none()
     }
 
     /// Returns whether a frame with this ID opens a stream.
-    pub fn is_new(&self, id: StreamId) -> bool {
+    pub(crate) fn is_new(&self, id: StreamId) -> bool {
         self.ordinal(id).is_some_and(|ordinal| !self.opened.contains(ordinal))
     }
 
-    pub fn mark_opened(&mut self, id: StreamId) {
+    pub(crate) fn mark_opened(&mut self, id: StreamId) {
         if let Some(ordinal) = self.ordinal(id) {
             self.opened.insert(ordinal, ordinal + 1);
         }
     }
 
-    pub fn check_ahead(&self, id: StreamId) -> Result<(), Violation> {
+    pub(crate) fn check_ahead(&self, id: StreamId) -> Result<(), Violation> {
         let contiguous = self.opened.first().map_or(0, |(start, end)| if start == 0 { end } else { 0 });
         match self.ordinal(id) {
             Some(ordinal) if ordinal > contiguous + STREAM_AHEAD_MAX => Err(Violation::StreamAhead),

@@ -20,11 +20,11 @@ pub use subflow::{Candidate, Subflow, SubflowEnd};
 use std::time::Duration;
 
 /// The limit on open streams in one kcp session, including closed streams that still await acknowledgements.
-pub const MAX_STREAMS_PER_SESSION: usize = 16_384;
+pub(crate) const MAX_STREAMS_PER_SESSION: usize = 16_384;
 /// How far a new stream ID may be ahead of the lowest unopened ID. A target peer rejects a packet that exceeds this.
-pub const STREAM_AHEAD_MAX: u64 = 65_536;
+pub(crate) const STREAM_AHEAD_MAX: u64 = 65_536;
 /// The number of bytes that may be sent on a new stream before the first window update.
-pub const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
+pub(crate) const WINDOW_INITIAL_BYTES: u64 = 256 << 10;
 /// The smallest receive window of a kcp stream, which the stream has even if the shared memory budget is used up.
 pub(crate) const WINDOW_MIN_BYTES: u64 = 96 << 10;
 const WINDOW_MAX_BYTES: u64 = 64 << 20;

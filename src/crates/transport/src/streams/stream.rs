@@ -90,19 +90,19 @@ impl Sending {
     }
 
     /// Returns whether new data waits for the stream's subflow.
-    pub fn awaits_subflow(&self) -> bool {
+    pub(crate) fn awaits_subflow(&self) -> bool {
         self.has_subflow && self.next < self.allowed()
     }
 
     /// Leaves the lost and the new data to a subflow, and returns the offset at which that has to begin.
-    pub fn begin_subflow(&mut self) -> u64 {
+    pub(crate) fn begin_subflow(&mut self) -> u64 {
         self.has_subflow = true;
         std::mem::take(&mut self.lost).first().map_or(self.next, |(start, _)| start)
     }
 
     /// Copies as much data from the offset `from` on to `out` as fits and flow control allows, and counts it as sent. Skips
     /// the data that has left the buffer. Returns the offsets that it has copied.
-    pub fn take_for_subflow(&mut self, from: u64, out: &mut [u8]) -> Range<u64> {
+    pub(crate) fn take_for_subflow(&mut self, from: u64, out: &mut [u8]) -> Range<u64> {
         let start = from.max(self.base);
         let stop = start + self.allowed().saturating_sub(start).min(out.len() as u64);
         let [front, back] = self.slices(start..stop);
@@ -121,27 +121,27 @@ impl Sending {
         [&front[from.min(split)..to.min(split)], &back[from.max(split) - split..to.max(split) - split]]
     }
 
-    pub fn unsent(&self) -> usize {
+    pub(crate) fn unsent(&self) -> usize {
         (self.written() - self.next) as usize
     }
 
     /// Returns the number of bytes sent, not counting retransmissions.
-    pub fn sent(&self) -> u64 {
+    pub(crate) fn sent(&self) -> u64 {
         self.next
     }
 
     /// Returns the number of a stream's bytes in flight, counted from the first unacknowledged byte to the last byte
     /// sent.
-    pub fn in_flight(&self) -> u64 {
+    pub(crate) fn in_flight(&self) -> u64 {
         self.next - self.base
     }
 
     /// Returns the number of buffered bytes, plus one if the end of the stream is unacknowledged.
-    pub fn unacknowledged(&self) -> usize {
+    pub(crate) fn unacknowledged(&self) -> usize {
         self.buffer.len() + usize::from(self.is_ended() && !self.end_is(EndState::Acked))
     }
 
-    pub fn write(&mut self, data: &[u8], spare: &mut Spare) {
+    pub(crate) fn write(&mut self, data: &[u8], spare: &mut Spare) {
         debug_assert!(self.end.is_none());
         if !data.is_empty() {
             if self.buffer.is_empty() {
@@ -152,15 +152,15 @@ impl Sending {
         }
     }
 
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.end.is_some()
     }
 
-    pub fn end(&mut self, end: End) {
+    pub(crate) fn end(&mut self, end: End) {
         self.end.get_or_insert((end, EndState::Due));
     }
 
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.end_is(EndState::Acked) && self.buffer.is_empty()
     }
 
@@ -168,12 +168,12 @@ impl Sending {
         self.end.is_some_and(|(_, now)| now == state)
     }
 
-    pub fn on_max_data(&mut self, max_data: u64) {
+    pub(crate) fn on_max_data(&mut self, max_data: u64) {
         self.max_data = self.max_data.max(max_data);
     }
 
     /// Returns whether there is anything to send that flow control allows.
-    pub fn is_sendable(&self) -> bool {
+    pub(crate) fn is_sendable(&self) -> bool {
         !self.lost.is_empty()
             || self.next < self.allowed_in_packets()
             || (self.end_is(EndState::Due) && self.next == self.written())
@@ -181,7 +181,7 @@ impl Sending {
 
     /// Returns whether unsent data waits only for flow control credit. Credit that has run out because the receiver waits
     /// for lost data does not count.
-    pub fn lacks_credit(&self) -> bool {
+    pub(crate) fn lacks_credit(&self) -> bool {
         // A subflow does not report its losses, so any data that it has yet to deliver may be lost.
         let may_have_gap =
             !self.lost.is_empty() || !self.acked.is_empty() || (self.has_subflow && self.in_flight() > 0);
@@ -189,12 +189,12 @@ impl Sending {
     }
 
     /// Returns whether lost data is waiting for retransmission.
-    pub fn has_lost_data(&self) -> bool {
+    pub(crate) fn has_lost_data(&self) -> bool {
         !self.lost.is_empty()
     }
 
     /// Returns whether at least `bytes` of lost data are waiting.
-    pub fn has_lost(&self, bytes: u64) -> bool {
+    pub(crate) fn has_lost(&self, bytes: u64) -> bool {
         let mut sum = 0;
         bytes == 0
             || self.lost.descending().any(|(start, end)| {
@@ -205,19 +205,19 @@ impl Sending {
 
     /// Returns whether the stream is expected to send at least `bytes` more without a pause. The send buffer shows only
     /// the start of a long transfer, which is assumed to go on for as long as it has lasted.
-    pub fn has_backlog(&self, bytes: u64) -> bool {
+    pub(crate) fn has_backlog(&self, bytes: u64) -> bool {
         let ready = self.allowed_in_packets().saturating_sub(self.next);
         let goes_on = ready > 0 && self.unsent() >= BACKLOG_BYTES && !self.is_ended();
         ready + if goes_on { self.next - self.burst_start } else { 0 } >= bytes || self.has_lost(bytes)
     }
 
     /// Returns whether the unacknowledged byte at `offset` may soon block the stream: more was sent since than credit remains.
-    pub fn is_held_up_by(&self, offset: u64) -> bool {
+    pub(crate) fn is_held_up_by(&self, offset: u64) -> bool {
         self.next - offset > self.max_data - self.next
     }
 
     /// Records that the peer has received everything below `offset`.
-    pub fn on_received(&mut self, stream: StreamId, offset: u64, spare: &mut Spare) {
+    pub(crate) fn on_received(&mut self, stream: StreamId, offset: u64, spare: &mut Spare) {
         let length = u32::try_from(offset.min(self.next).saturating_sub(self.base)).unwrap_or(0);
         self.on_acked(StreamRange { stream, offset: self.base, length, end: false }, spare);
     }
@@ -231,18 +231,18 @@ impl Sending {
     /// Returns whether the stream's next frame would fill `room` bytes with new data and leave more to send. That
     /// requires that no retransmission goes first. Retransmissions are deferred if all lost data is at or after offset
     /// `held_from`.
-    pub fn fills(&self, held_from: u64, room: usize) -> bool {
+    pub(crate) fn fills(&self, held_from: u64, room: usize) -> bool {
         (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.allowed_in_packets()
     }
 
     /// Returns whether the peer has not acknowledged any byte of this direction.
-    pub fn is_untouched(&self) -> bool {
+    pub(crate) fn is_untouched(&self) -> bool {
         self.base == 0 && self.acked.is_empty()
     }
 
     /// Writes the next STREAM frame, of at most `room` bytes. Lost data is sent first, unless it starts at or after
     /// offset `held_from` and new data is ready.
-    pub fn poll_frame(
+    pub(crate) fn poll_frame(
         &mut self,
         stream: StreamId,
         held_from: u64,
@@ -272,7 +272,7 @@ impl Sending {
         Some(StreamRange { stream, offset: start, length: (stop - start) as u32, end: end.is_some() })
     }
 
-    pub fn on_lost(&mut self, range: StreamRange) {
+    pub(crate) fn on_lost(&mut self, range: StreamRange) {
         let (mut from, end) = (range.offset.max(self.base), range.offset + u64::from(range.length));
         while let Some((start, stop)) = self.acked.next_gap(from, end) {
             self.lost.insert(start, stop);
@@ -283,7 +283,7 @@ impl Sending {
         }
     }
 
-    pub fn on_acked(&mut self, range: StreamRange, spare: &mut Spare) {
+    pub(crate) fn on_acked(&mut self, range: StreamRange, spare: &mut Spare) {
         let (start, stop) = (range.offset, range.offset + u64::from(range.length));
         if stop > self.base {
             self.acked.insert(start.max(self.base), stop);
@@ -341,12 +341,12 @@ impl Receiving {
     }
 
     /// Returns the receive window: how many bytes the peer may send ahead of the reader.
-    pub fn window(&self) -> u64 {
+    pub(crate) fn window(&self) -> u64 {
         WINDOW_MIN_BYTES + self.share.bytes() as u64
     }
 
     /// Returns whether a STREAM frame is consistent with the receive window and the stream's final size.
-    pub fn permits(&self, offset: u64, length: usize, end: Option<End>) -> bool {
+    pub(crate) fn permits(&self, offset: u64, length: usize, end: Option<End>) -> bool {
         let stop = offset.saturating_add(length as u64);
         let ends_once = match (self.end, end) {
             (Some((at, known)), Some(claimed)) => at == stop && known == claimed,
@@ -358,12 +358,12 @@ impl Receiving {
     }
 
     /// Returns whether data at `offset` must be dropped because too many out-of-order ranges are buffered.
-    pub fn is_full(&self, offset: u64) -> bool {
+    pub(crate) fn is_full(&self, offset: u64) -> bool {
         offset > self.next && self.pieces.len() >= PIECES_MAX
     }
 
     /// Stores the data of a STREAM frame, and returns whether there is anything new to read.
-    pub fn take(&mut self, offset: u64, data: &[u8], end: Option<End>, spare: &mut Spare) -> bool {
+    pub(crate) fn take(&mut self, offset: u64, data: &[u8], end: Option<End>, spare: &mut Spare) -> bool {
         let before = (self.next, self.is_at_end());
         let stop = offset + data.len() as u64;
         if let Some(end) = end {
@@ -406,16 +406,16 @@ impl Receiving {
     }
 
     /// Returns the offset below which everything has arrived.
-    pub fn received(&self) -> u64 {
+    pub(crate) fn received(&self) -> u64 {
         self.next
     }
 
-    pub fn is_at_end(&self) -> bool {
+    pub(crate) fn is_at_end(&self) -> bool {
         self.end.is_some_and(|(at, _)| at == self.next)
     }
 
     /// Moves at most `max` in-order bytes to `out`, and returns how many were moved.
-    pub fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
+    pub(crate) fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
         let n = ((self.next - self.read) as usize).min(max);
         let (front, back) = self.buffer.as_slices();
         let from_front = n.min(front.len());
@@ -436,13 +436,13 @@ impl Receiving {
     }
 
     /// Returns how the stream ended, once all of its data has been read.
-    pub fn ended(&self) -> Option<End> {
+    pub(crate) fn ended(&self) -> Option<End> {
         self.end.filter(|(at, _)| *at == self.read).map(|(_, end)| end)
     }
 
     /// Measures the read rate, at most once per RTT, and returns the receive window that it calls for: four times the bytes read
     /// per RTT. The factor allows for a retransmission, which takes an extra RTT, and for the path's rate to double.
-    pub fn needed_window(&mut self, now: Mono, rtt: Duration) -> Option<u64> {
+    pub(crate) fn needed_window(&mut self, now: Mono, rtt: Duration) -> Option<u64> {
         let (at, read) = self.was;
         let span = rtt.max(WINDOW_SPAN_MIN);
         if now - at < span {
@@ -454,11 +454,11 @@ impl Receiving {
     }
 
     /// Returns whether a window update should be sent to the peer.
-    pub fn wants_raise(&self) -> bool {
+    pub(crate) fn wants_raise(&self) -> bool {
         self.end.is_none() && self.read + self.window() >= self.max_data + self.window() / 8
     }
 
-    pub fn raise(&mut self) {
+    pub(crate) fn raise(&mut self) {
         self.max_data = self.max_data.max(self.read + self.window());
     }
 }
@@ -494,7 +494,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub fn new(now: Mono, share: Share) -> Self {
+    pub(crate) fn new(now: Mono, share: Share) -> Self {
         Self {
             sending: Sending { max_data: WINDOW_INITIAL_BYTES, ..Sending::default() },
             receiving: Receiving::new(now, share),
@@ -509,7 +509,7 @@ impl Stream {
         }
     }
 
-    pub fn is_reset(&self) -> bool {
+    pub(crate) fn is_reset(&self) -> bool {
         self.state == StreamState::Reset
     }
 }

@@ -7,13 +7,13 @@ use std::{collections::VecDeque, time::Duration};
 /// The unsent bytes that a carrier accepts.
 const CARRIER_BYTES: u64 = 128_000;
 /// The size of an acknowledgement of SSH, and of a small request.
-pub const SMALL_BYTES: u64 = 36;
+pub(crate) const SMALL_BYTES: u64 = 36;
 
 /// Takes the time in milliseconds and the total bytes received, and returns the total bytes written.
-pub type Program = Box<dyn FnMut(u64, u64) -> u64>;
+pub(crate) type Program = Box<dyn FnMut(u64, u64) -> u64>;
 
 /// Writes `first` bytes at once, and `reply` bytes for each `unit` that arrives, after `work_ms` for each in parallel.
-pub fn replying(first: u64, unit: u64, reply: u64, work_ms: u64) -> Program {
+pub(crate) fn replying(first: u64, unit: u64, reply: u64, work_ms: u64) -> Program {
     let mut arrivals = vec![];
     Box::new(move |now, received| {
         arrivals.push(received);
@@ -22,17 +22,17 @@ pub fn replying(first: u64, unit: u64, reply: u64, work_ms: u64) -> Program {
 }
 
 /// Writes `bytes` at each interval, whatever arrives.
-pub fn ticking(interval_ms: u64, bytes: u64) -> Program {
+pub(crate) fn ticking(interval_ms: u64, bytes: u64) -> Program {
     Box::new(move |now, _| (1 + now / interval_ms) * bytes)
 }
 
 /// Callers that begin `stagger_ms` apart, and send a request for each response.
-pub fn calling(callers: u64, stagger_ms: u64, response: u64) -> Program {
+pub(crate) fn calling(callers: u64, stagger_ms: u64, response: u64) -> Program {
     Box::new(move |now, received| (callers.min(1 + now / stagger_ms) + received / response) * SMALL_BYTES)
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Line {
+pub(crate) struct Line {
     pub mbps: u64,
     pub rtt_ms: u64,
 }
@@ -74,16 +74,16 @@ impl Site {
 }
 
 impl Line {
-    pub fn check(self) -> Check {
+    pub(crate) fn check(self) -> Check {
         Check { round_trip: Duration::from_millis(self.rtt_ms), ..Check::default() }
     }
 
     /// Returns the verdict on a flow that is still open after 20 s.
-    pub fn verdict(self, client: Program, server: Program) -> Verdict {
+    pub(crate) fn verdict(self, client: Program, server: Program) -> Verdict {
         self.verdict_at(20_000, false, [client, server])
     }
 
-    pub fn verdict_at(self, end_ms: u64, has_ended: bool, [client, server]: [Program; 2]) -> Verdict {
+    pub(crate) fn verdict_at(self, end_ms: u64, has_ended: bool, [client, server]: [Program; 2]) -> Verdict {
         let mut sites = [(End::Client, client), (End::Server, server)].map(|(end, program)| Site {
             program,
             recorder: WaitRecorder::new(end, false, Progress::default(), self.check()),

@@ -25,7 +25,7 @@ const RUNS: usize = 3;
 const PER_SECOND: u32 = 200;
 const WINDOW: Duration = Duration::from_secs(60);
 
-pub fn downloads(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn downloads(verdicts: &mut Verdicts) -> Result<()> {
     let sum: f64 = LINES.iter().map(|(mbps, _)| mbps).sum();
     for program in [Program::Https, Program::Ngtcp2, Program::QuicGo] {
         let mut mbps = Runs::default();
@@ -40,7 +40,7 @@ pub fn downloads(verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-pub fn connections(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn connections(verdicts: &mut Verdicts) -> Result<()> {
     bonded(|sites, cluster| {
         let echo = TcpService::echo(&sites.server, at(SERVER, ECHO_PORT))?;
         let found =

@@ -24,7 +24,7 @@ const WINDOW: Duration = Duration::from_secs(3);
 /// A changed bandwidth limit must apply to running flows within this time.
 const CHANGE_WITHIN: Duration = Duration::from_secs(2);
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     verdicts.attempt("the accuracy of limits", accuracy);
     verdicts.attempt("changes of a limit", changes);
     verdicts.attempt("equal shares of a limit", equal_shares);

@@ -7,7 +7,7 @@ use netns_tests::world::World;
 
 use crate::verdicts::Verdicts;
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     for (profile, bound_mib) in [(Profile::CLEAN, 256.0), (Profile::CONTINENT, 512.0)] {
         for (what, server, is_download) in [("tcp downloads", SERVER, true), ("kcp uploads", SERVER_DIRECT, false)] {
             let mut world = World::new("check", profile);

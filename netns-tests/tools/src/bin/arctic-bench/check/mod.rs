@@ -28,7 +28,7 @@ use crate::{latency, repair, table};
 
 /// A group of performance claims that `scripts/bench --check` can verify separately from the other groups.
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
-pub enum Check {
+pub(crate) enum Check {
     /// Rates are 95 to 101 % of a limit, for streams and datagrams together. A change acts within 2 s. Eight flows get
     /// equal shares within 10 %. Under that load, the p99 RTT of an interactive flow grows by at most 20 ms
     Limits,
@@ -115,7 +115,7 @@ impl Check {
 
 /// Runs the chosen groups of performance checks, or all if none is chosen, one at a time. The error names every
 /// performance claim that was missed.
-pub fn run(chosen: &[Check]) -> Result<()> {
+pub(crate) fn run(chosen: &[Check]) -> Result<()> {
     println!("{}", table::machine()?);
     let mut missed = vec![];
     for check in Check::value_variants().iter().filter(|check| chosen.is_empty() || chosen.contains(check)) {

@@ -78,7 +78,7 @@ fn url(address: IpAddr) -> String {
     format!("http://{address}:{API_PORT}")
 }
 
-pub fn changes(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn changes(verdicts: &mut Verdicts) -> Result<()> {
     let world = carrying(Profile::CLEAN);
     let (operator, client, london) = (&world.cluster.operator, &world.sites.client, &world.sites.london);
     let (here, there) = (url([127, 0, 0, 1].into()), url(TOKYO_WAN));
@@ -108,7 +108,7 @@ pub fn changes(verdicts: &mut Verdicts) -> Result<()> {
 
 /// Checks how quickly traffic recovers when other programs change the host's links, settings or addresses.
 /// `scripts/bench --check drift` covers changes to the agent's own kernel rules.
-pub fn host(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn host(verdicts: &mut Verdicts) -> Result<()> {
     const ADDRESS: &str = "10.71.1.50/24";
     let world = carrying(Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
@@ -158,7 +158,7 @@ fn new_address(verdicts: &mut Verdicts, end: &str, [old, new, far]: [&str; 3]) -
     })
 }
 
-pub fn restarts(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn restarts(verdicts: &mut Verdicts) -> Result<()> {
     let world = carrying(Profile::CLEAN);
     let World { cluster: Cluster { mut london, tokyo, operator }, ref sites, .. } = world;
     let client = &sites.client;
@@ -206,7 +206,7 @@ pub fn restarts(verdicts: &mut Verdicts) -> Result<()> {
     within(verdicts, 2.0, "stopping an agent whose only peer is unreachable", || tokyo.stop()).map(drop)
 }
 
-pub fn errors(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn errors(verdicts: &mut Verdicts) -> Result<()> {
     const SILENT_PORT: u16 = 9;
     let world = carrying(Profile::CONTINENT);
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().context("the profile has no WAN")?);
@@ -228,7 +228,7 @@ pub fn errors(verdicts: &mut Verdicts) -> Result<()> {
     within(verdicts, 5.0, "from killing the target peer until a tcp flow is reset", || expect_reset(Ok(flow)))
 }
 
-pub fn commands(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn commands(verdicts: &mut Verdicts) -> Result<()> {
     let mut world = carrying(Profile::CONTINENT);
     let (operator, scratch) = (&world.cluster.operator, world.sites.lab.scratch());
     for plane in operator.json::<Vec<Value>>(&["ping", "tokyo"])? {

@@ -10,7 +10,7 @@ use crate::verdicts::Verdicts;
 /// The payload of a full TCP segment, in Mbit.
 const SEGMENT_MBIT: f64 = 1448.0 * 8e-6;
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     lossy_path(verdicts)?;
     clean_path(verdicts)
 }

@@ -24,7 +24,7 @@ use crate::verdicts::Verdicts;
 
 /// Repeats `attempt` every 20 ms until it succeeds, and returns the elapsed seconds. The tests' wait functions poll
 /// less and less often, so they would overstate the time.
-pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
+pub(crate) fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<f64> {
     let started = Instant::now();
     while let Err(error) = attempt() {
         ensure!(started.elapsed() < DEADLINE, "gave up waiting until {what}: {error:#}");
@@ -34,7 +34,7 @@ pub fn seconds_until(what: &str, mut attempt: impl FnMut() -> Result<()>) -> Res
     Ok(started.elapsed().as_secs_f64())
 }
 
-pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn outages(verdicts: &mut Verdicts) -> Result<()> {
     /// How long the outage must last for the kernel's TCP to back off to one retransmission every 13 s.
     const BACK_OFF: Duration = Duration::from_secs(12);
     let world = one_service(Profile::CLEAN, &["--transport", "tcp"])?;
@@ -61,7 +61,7 @@ pub fn outages(verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn failover(verdicts: &mut Verdicts) -> Result<()> {
     let sites = ThreeSites::build(Lab::new("check")?)?;
     let scratch = sites.lab.scratch();
     let license = scratch.join("license.json");
@@ -100,7 +100,7 @@ pub fn failover(verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-pub fn revocation(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn revocation(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(Profile::CONTINENT, &["--transport", "kcp"])?;
     let mut stream = world.sites.client.run(|| TcpStream::connect(at(SERVER, ECHO_PORT)))?;
     stream.set_read_timeout(Some(DEADLINE))?;
@@ -115,7 +115,7 @@ pub fn revocation(verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn drift(verdicts: &mut Verdicts) -> Result<()> {
     const SERVICES: u32 = 1000;
     let sites = TwoSites::build(Lab::new("check")?, Profile::CLEAN, 1)?;
     let cluster = Cluster::form(&sites, &Grant { max_services: SERVICES, ..Grant::default() })?;

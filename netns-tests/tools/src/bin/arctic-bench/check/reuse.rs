@@ -16,7 +16,7 @@ const SLOW_BPS: u64 = 5_000_000;
 const SLOW_BYTES: u64 = 3_000_000;
 const WINDOW: Duration = Duration::from_secs(5);
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(LONG, &["--transport", "tcp"])?;
     let (client, wan) = (&world.sites.client, world.sites.wan.as_ref().expect("the profile has a rate"));
     let download = |server, congestion| bulk::download(client, at(server, BULK_PORT), congestion, WINDOW);

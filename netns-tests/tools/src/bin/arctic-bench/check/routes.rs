@@ -21,7 +21,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 const TIMES: [&str; 5] =
     ["a captured connect", "a connect without a route", "a first response", "a datagram's echo", "a download"];
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(Profile::CLEAN, &["--transport", "tcp"])?;
     add_service(&world, 0, 8)?;
     let [mut few, mut many] = [[f64::INFINITY; TIMES.len()]; 2];

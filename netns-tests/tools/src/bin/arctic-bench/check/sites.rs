@@ -17,7 +17,7 @@ const PAIRS: usize = 15;
 const WINDOW: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(4);
 
-pub fn run(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn run(verdicts: &mut Verdicts) -> Result<()> {
     offers(verdicts)?;
     large_policy(verdicts)
 }

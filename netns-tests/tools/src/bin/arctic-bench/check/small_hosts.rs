@@ -43,7 +43,7 @@ fn restart_as_static(agent: &mut Agent, limit: Option<&MemoryLimit>) -> Result<(
     Ok(())
 }
 
-pub fn footprint(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn footprint(verdicts: &mut Verdicts) -> Result<()> {
     println!("\nThe static program has {:.1} MB.", fs::metadata(static_program()?)?.len() as f64 / 1e6);
 
     let mut company = Company::new("check")?;
@@ -74,7 +74,7 @@ pub fn footprint(verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-pub fn in_a_cgroup(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn in_a_cgroup(verdicts: &mut Verdicts) -> Result<()> {
     for (transport, server) in [("tcp", SERVER), ("kcp", SERVER_DIRECT)] {
         let limits = [MemoryLimit::new("london", LIMIT_MIB << 20)?, MemoryLimit::new("tokyo", LIMIT_MIB << 20)?];
         let mut world = World::new("check", LONG);

@@ -15,7 +15,7 @@ use crate::verdicts::Verdicts;
 const LONG: Profile = Profile { name: "long", rtt: Duration::from_millis(100), rate_mbps: Some(100), ..Profile::CLEAN };
 
 // accepts: 001-31, 002-14
-pub fn new_connections(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn new_connections(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(LONG, &["--transport", "kcp"])?;
     let wan = world.sites.wan.as_ref().context("the link has no WAN emulator")?;
     wan.change(|conditions| conditions.loss = 0.1);
@@ -45,7 +45,7 @@ fn percentiles(world: &World, server: IpAddr) -> Result<[f64; 2]> {
     Ok([50, 90].map(|percent| millis(times[times.len() * percent / 100])))
 }
 
-pub fn fallback(verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn fallback(verdicts: &mut Verdicts) -> Result<()> {
     let world = one_service(Profile { loss: 0.0, ..Profile::SATELLITE }, &["--transport", "auto"])?;
     wait("the service uses kcp", DEADLINE, || {
         let service: Value = world.cluster.operator.json(&["services", "get", &world.tcp])?;

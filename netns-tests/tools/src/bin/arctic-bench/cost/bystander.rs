@@ -14,18 +14,18 @@ use crate::plan::Plan;
 use crate::table;
 use crate::verdicts::Verdicts;
 
-pub const NAME: &str = "bystander";
+pub(crate) const NAME: &str = "bystander";
 const RATIO_MAX: f64 = 1.3;
 const TURNS_PER_RUN: usize = 2000;
 /// Few enough that most turns end without an interruption.
 const EXCHANGES_PER_TURN: u32 = 4;
 /// The least that a gateway with a stateful firewall and NAT has.
-pub const CONNTRACK_ALONE: &str = "table inet host {
+pub(crate) const CONNTRACK_ALONE: &str = "table inet host {
     chain forward { type filter hook forward priority filter; ct state established,related accept; }
     chain postrouting { type nat hook postrouting priority srcnat; oifname ppp0 masquerade; }
 }";
 
-pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let mut link = Link::new(Profile { name: NAME, ..Profile::CLEAN }, Subject::Flows);
     link.description += ", small TCP segments that no route matches";
     link.print_heading();
@@ -63,7 +63,7 @@ fn connect_to_second_lan(laboratory: &mut Laboratory) -> Result<BothEnds> {
 }
 
 /// Returns the lowest decile of each connection's turns, because other load on the machine can only lengthen a turn.
-pub fn nanoseconds_per_packet(connections: &mut [BothEnds; 2]) -> Result<[f64; 2]> {
+pub(crate) fn nanoseconds_per_packet(connections: &mut [BothEnds; 2]) -> Result<[f64; 2]> {
     let mut turns = [vec![], vec![]];
     for _ in 0..TURNS_PER_RUN {
         for (connection, times) in connections.iter_mut().zip(&mut turns) {

@@ -18,7 +18,7 @@ use crate::tunnel::wait_until_tunnelled;
 use crate::verdicts::Verdicts;
 use crate::wireguard::WireGuard;
 
-pub const NAME: &str = "connection";
+pub(crate) const NAME: &str = "connection";
 const EARLIER: &str = "earlier release";
 const RATIO_TO_EARLIER_MAX: f64 = 1.15;
 const TURNS_PER_RUN: u32 = 3;
@@ -26,7 +26,7 @@ const CLIENTS: u32 = 16;
 /// Enough for the clock ticks in which Linux reports processor time to matter little.
 const CONNECTIONS_PER_TURN: u32 = 128 * CLIENTS;
 
-pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let mut link = Link::new(Profile { name: NAME, ..Profile::CLEAN }, Subject::Flows);
     link.description += &format!(", {CLIENTS} clients that open a connection for each request");
     link.print_heading();

@@ -11,21 +11,21 @@ use socket2::SockRef;
 const MESSAGE: [u8; 100] = [0; 100];
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub fn listen(host: &Host, ip: IpAddr) -> Result<TcpListener> {
+pub(crate) fn listen(host: &Host, ip: IpAddr) -> Result<TcpListener> {
     let listener = host.run(|| TcpListener::bind((ip, 0)))?;
     // The timeout applies to `accept`, and accepted sockets inherit it.
     SockRef::from(&listener).set_read_timeout(Some(TIMEOUT))?;
     Ok(listener)
 }
 
-pub struct BothEnds {
+pub(crate) struct BothEnds {
     client: TcpStream,
     server: TcpStream,
 }
 
 impl BothEnds {
     /// Connects from the network namespace of the calling thread, and exchanges one request and response.
-    pub fn open(listener: &TcpListener) -> Result<BothEnds> {
+    pub(crate) fn open(listener: &TcpListener) -> Result<BothEnds> {
         let mut client = TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT).context("cannot connect")?;
         client.set_read_timeout(Some(TIMEOUT))?;
         client.write_all(&MESSAGE)?;
@@ -36,7 +36,7 @@ impl BothEnds {
         Ok(ends)
     }
 
-    pub fn exchange(&mut self) -> Result<()> {
+    pub(crate) fn exchange(&mut self) -> Result<()> {
         self.client.write_all(&MESSAGE)?;
         self.respond()
     }
@@ -49,7 +49,7 @@ impl BothEnds {
     }
 
     /// The server closes first, so that TIME-WAIT does not use up the ports of the client or of a proxy.
-    pub fn close(mut self) -> Result<()> {
+    pub(crate) fn close(mut self) -> Result<()> {
         drop(self.server);
         ensure!(self.client.read(&mut [0])? == 0, "the client received more than the server sent");
         Ok(())

@@ -27,7 +27,7 @@ use crate::plan::Plan;
 use crate::table;
 use crate::verdicts::Verdicts;
 
-pub const NAME: &str = "inline";
+pub(crate) const NAME: &str = "inline";
 const RTT: Duration = Duration::from_millis(150);
 const SMALL_BYTES: u64 = 5_000_000;
 /// Plain routing takes up to a minute for this.
@@ -57,7 +57,7 @@ impl Compared {
     }
 }
 
-pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let profile = Profile { name: NAME, rtt: RTT, rate_mbps: Some(200), loss: 0.005, ..Profile::CONTINENT };
     let link = Link::new(profile, Subject::Flows);
     link.print_heading();

@@ -12,12 +12,12 @@ use anyhow::{Result, ensure};
 use crate::plan::Plan;
 use crate::verdicts::Verdicts;
 
-pub fn names() -> Vec<&'static str> {
+pub(crate) fn names() -> Vec<&'static str> {
     [&transfer::cases().map(|case| case.profile.name)[..], &[bystander::NAME, connection::NAME, inline::NAME]].concat()
 }
 
 /// Measures the `chosen` cases, or all if there is none. Returns the number of measurements that failed.
-pub fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
+pub(crate) fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
     let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|chosen| chosen == name);
     ensure!(
         plan.earlier.is_none() || is_chosen(connection::NAME),

@@ -48,7 +48,7 @@ enum Goal {
     RateAtLeast(f64),
 }
 
-pub struct Case {
+pub(crate) struct Case {
     pub profile: Profile,
     has_offloads: bool,
     /// Whether the traffic is UDP in batches, as from a QUIC server, instead of one TCP download.
@@ -60,7 +60,7 @@ pub struct Case {
     goal: Goal,
 }
 
-pub fn cases() -> [Case; 7] {
+pub(crate) fn cases() -> [Case; 7] {
     use {Carrier::*, Goal::*};
     let veth = |name| Profile { name, ..Profile::CLEAN };
     let line = |name, mbps, ms| Profile { rate_mbps: Some(mbps), rtt: Duration::from_millis(ms), ..veth(name) };
@@ -83,7 +83,7 @@ pub fn cases() -> [Case; 7] {
     ]
 }
 
-pub fn compare(case: &Case, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+pub(crate) fn compare(case: &Case, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let mut link = Link { has_offloads: case.has_offloads, ..Link::new(case.profile, Subject::Flows) };
     link.description += if case.has_offloads { ", with offloads" } else { ", without offloads" };
     link.description += if case.is_udp { ", UDP in batches" } else { ", one TCP download" };

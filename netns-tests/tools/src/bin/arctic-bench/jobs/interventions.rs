@@ -81,7 +81,7 @@ impl Trial {
 }
 
 /// Returns the number of measurements that failed.
-pub fn run(chosen: &[Protocol], plan: &Plan) -> Result<usize> {
+pub(crate) fn run(chosen: &[Protocol], plan: &Plan) -> Result<usize> {
     let protocols = if chosen.is_empty() { Protocol::value_variants() } else { chosen };
     let mut settings = vec![];
     for (at, rtt_ms) in RTTS_MS.into_iter().enumerate().rev() {

@@ -1,8 +1,8 @@
 //! Runs the programs that people install Arctic for. `interventions` tests the verdicts on them, and `times` measures how long
 //! they take. This file starts their servers and clients.
 
-pub mod interventions;
-pub mod times;
+pub(crate) mod interventions;
+pub(crate) mod times;
 mod workloads;
 
 use std::fs;
@@ -26,7 +26,7 @@ const PRELUDE: &str = r#"
 "#;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     Ssh,
     Http2,
     Grpc,

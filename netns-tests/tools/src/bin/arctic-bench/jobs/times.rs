@@ -119,7 +119,7 @@ struct Run<'a> {
 }
 
 /// Returns the number of measurements that failed.
-pub fn run(plan: &Plan) -> Result<usize> {
+pub(crate) fn run(plan: &Plan) -> Result<usize> {
     let mut runs = vec![];
     for job in &JOBS {
         let ways = [(LOSSY, false), (LOSSY, true), (LOSSLESS, false)];

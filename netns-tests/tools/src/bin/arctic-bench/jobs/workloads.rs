@@ -10,7 +10,7 @@ const WIDE_LINE_MBPS: u64 = 50;
 const WIDE_LINE_RTT_MS: u64 = 600;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Workload {
+pub(crate) struct Workload {
     pub name: &'static str,
     /// If an end is slowed, `$RATE` is its rate in kB/s, and `$WORK` its time for a request in milliseconds.
     pub command: &'static str,
@@ -38,7 +38,7 @@ fn upload(name: &'static str, command: &'static str) -> Workload {
     Workload { is_download: false, ..download(name, command) }
 }
 
-pub fn of(protocol: Protocol, rtt_ms: u64) -> Vec<Workload> {
+pub(crate) fn of(protocol: Protocol, rtt_ms: u64) -> Vec<Workload> {
     let mut workloads = at_any_rtt(protocol);
     if protocol == Protocol::Ssh && rtt_ms >= WIDE_LINE_RTT_MS {
         let copy = download("ssh on a wide line", "$SSH $SERVER cat /dev/zero");

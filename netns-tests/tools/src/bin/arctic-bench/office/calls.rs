@@ -24,7 +24,7 @@ const COLUMNS: [(&str, Figure); 9] = [
 ];
 
 /// Returns the runs of each method, and the runs without transfers that they are compared with.
-pub fn jobs(office: &Office, plan: &Plan) -> Vec<Job> {
+pub(crate) fn jobs(office: &Office, plan: &Plan) -> Vec<Job> {
     let methods = plan.office_methods();
     let loaded = methods.iter().map(|&method| Job { office: office.clone(), method, runs: plan.runs });
     let idle = carriers(&methods).into_iter().map(|method| Job { office: idle(office), method, runs: plan.runs });
@@ -50,13 +50,13 @@ fn carriers(methods: &[Method]) -> Vec<Method> {
     carriers
 }
 
-pub struct Comparison<'a> {
+pub(crate) struct Comparison<'a> {
     office: &'a Office,
     methods: Vec<(Method, Figures)>,
 }
 
 impl<'a> Comparison<'a> {
-    pub fn of(office: &'a Office, plan: &Plan, results: &mut Results, verdicts: &mut Verdicts) -> Self {
+    pub(crate) fn of(office: &'a Office, plan: &Plan, results: &mut Results, verdicts: &mut Verdicts) -> Self {
         let (all, mut methods) = (plan.office_methods(), vec![]);
         for carried_by in carriers(&all) {
             // The calmest idle run counts, because a stall of this machine in it would hide delay that the transfers add.
@@ -86,12 +86,12 @@ impl<'a> Comparison<'a> {
         Comparison { office, methods }
     }
 
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         table::print_spreads(&COLUMNS, &self.methods);
     }
 
     /// Prints this office's row of the summary.
-    pub fn print_row(&self) {
+    pub(crate) fn print_row(&self) {
         let cell = |figures: &Figures| {
             let shown =
                 [Figure::Score, Figure::AddedDelay(50), Figure::AddedDelay(99), Figure::Share(0), Figure::Share(1)];
@@ -103,7 +103,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Judges the goal that holds on every link.
-    pub fn judge_score(&self, verdicts: &mut Verdicts) {
+    pub(crate) fn judge_score(&self, verdicts: &mut Verdicts) {
         let rivals = self.methods.iter().filter(|(method, _)| !matches!(method, Method::Arctic(_)));
         let best = rivals.filter_map(|(_, figures)| figures.median(Figure::Score)).reduce(f64::max);
         for (name, own) in self.transports() {
@@ -120,7 +120,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Judges the goals that compare the full link with the idle one.
-    pub fn judge_against_idle(&self, verdicts: &mut Verdicts) {
+    pub(crate) fn judge_against_idle(&self, verdicts: &mut Verdicts) {
         for (name, own) in self.transports() {
             let pair = |loaded, idle| own.median(loaded).zip(own.median(idle));
             if self.office.is_constant() {

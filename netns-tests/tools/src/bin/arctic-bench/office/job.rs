@@ -21,7 +21,7 @@ const LOAD_FACTOR: f64 = 2.0;
 const START_LOAD: f64 = 0.005;
 const PAGE_MBPS: f64 = (Office::PAGE_CONNECTIONS * Office::OBJECT_BYTES) as f64 * 8e-6;
 
-pub struct Job {
+pub(crate) struct Job {
     pub office: Office,
     pub method: Method,
     pub runs: u32,
@@ -33,10 +33,10 @@ struct Run {
 }
 
 /// The runs of all jobs.
-pub struct Results<'a>(Vec<(&'a Job, Result<Run>)>);
+pub(crate) struct Results<'a>(Vec<(&'a Job, Result<Run>)>);
 
 impl<'a> Results<'a> {
-    pub fn measure(jobs: &'a [Job], plan: &Plan, settling: Duration) -> Self {
+    pub(crate) fn measure(jobs: &'a [Job], plan: &Plan, settling: Duration) -> Self {
         let runs: Vec<_> = jobs.iter().flat_map(|job| (1..=job.runs).map(move |seed| (job, seed))).collect();
         let results = schedule::run(
             &runs,
@@ -48,7 +48,7 @@ impl<'a> Results<'a> {
     }
 
     /// Removes the runs of one job, and returns those that were completed. The others are listed as failed.
-    pub fn take(&mut self, office: &Office, method: Method, verdicts: &mut Verdicts) -> Vec<Measured> {
+    pub(crate) fn take(&mut self, office: &Office, method: Method, verdicts: &mut Verdicts) -> Vec<Measured> {
         let mut runs = vec![];
         for (_, result) in self.0.extract_if(.., |(job, _)| job.office == *office && job.method == method) {
             verdicts.attempt(method.name(), |_| result.map(|run| runs.push(run)));

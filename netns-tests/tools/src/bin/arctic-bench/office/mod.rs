@@ -2,7 +2,7 @@
 
 mod calls;
 mod job;
-pub mod senders;
+pub(crate) mod senders;
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ How to read the tables:
 - \"% up\" and \"% down\" are what the transfers and pages get of the capacity that the call leaves.";
 
 /// Prints a table for each office and a summary, and returns the number of runs that failed.
-pub fn run(plan: &Plan) -> Result<usize> {
+pub(crate) fn run(plan: &Plan) -> Result<usize> {
     let offices = plan.offices()?;
     plan.print_preamble(LEGEND)?;
     let jobs: Vec<_> = offices.iter().flat_map(|office| calls::jobs(office, plan)).collect();

@@ -26,7 +26,7 @@ const COLUMNS: [(&str, Figure); 3] = [
 ];
 
 /// Prints two tables for each number of senders, and returns the number of runs that failed.
-pub fn run(counts: &[u8], plan: &Plan) -> Result<usize> {
+pub(crate) fn run(counts: &[u8], plan: &Plan) -> Result<usize> {
     plan.check_office_rivals()?;
     plan.print_preamble(LEGEND)?;
     let counts = if counts.is_empty() { &USUAL_COUNTS } else { counts };

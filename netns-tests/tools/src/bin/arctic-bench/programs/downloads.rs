@@ -14,7 +14,7 @@ use super::shell::Shell;
 use crate::laboratory::until_ready;
 use crate::rivals::certificate;
 
-pub const FILE_BYTES: u64 = 30_000_000;
+pub(crate) const FILE_BYTES: u64 = 30_000_000;
 /// A call begins this long before the download, and is then scored for the second time.
 const CALL_LEAD: Duration = Duration::from_secs(2);
 const CALL_WINDOW: Duration = Duration::from_secs(15);
@@ -34,7 +34,7 @@ const CADDYFILE: &str = "{
 }";
 
 /// Returns the time of the download. After `limit`, it is projected from what has arrived.
-pub fn seconds(program: Program, sites: &TwoSites, limit: Duration) -> Result<f64> {
+pub(crate) fn seconds(program: Program, sites: &TwoSites, limit: Duration) -> Result<f64> {
     served(program, sites, |shell, client| {
         let (mut client, begun) = (shell.spawn(&sites.client, client)?, Instant::now());
         let least = if client.wait(limit)?.is_some() { FILE_BYTES } else { 1 };
@@ -45,7 +45,7 @@ pub fn seconds(program: Program, sites: &TwoSites, limit: Duration) -> Result<f6
 }
 
 /// Returns the score of a voice call at the start of the download, in its worse direction.
-pub fn call_score(program: Program, sites: &TwoSites) -> Result<f64> {
+pub(crate) fn call_score(program: Program, sites: &TwoSites) -> Result<f64> {
     let callee = if matches!(program, Program::Wireguard | Program::Openvpn) { VPN_SERVER.parse()? } else { SERVER };
     served(program, sites, |shell, client| {
         let phones = Phones::connect(&sites.client, &sites.server, callee)?;

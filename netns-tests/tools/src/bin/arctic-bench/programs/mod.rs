@@ -1,7 +1,7 @@
 //! `scripts/bench --programs` measures real programs by plain routing, through Arctic, and on the same link without loss.
 
-pub mod downloads;
-pub mod shell;
+pub(crate) mod downloads;
+pub(crate) mod shell;
 mod video;
 
 use std::thread;
@@ -27,7 +27,7 @@ const COLUMNS: [&str; 3] = ["plain routing", "arctic auto", "plain routing witho
 const PLAIN: Method = Method::Direct("cubic");
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
-pub enum Program {
+pub(crate) enum Program {
     /// curl from Caddy, by HTTP/1.1
     Https,
     /// curl from Caddy, by HTTP/2
@@ -47,7 +47,7 @@ pub enum Program {
 }
 
 impl Program {
-    pub fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         self.to_possible_value().expect("no program is hidden").get_name().to_owned()
     }
 
@@ -57,7 +57,7 @@ impl Program {
 }
 
 /// Returns the number of measurements that failed.
-pub fn run(chosen: &[Program], plan: &Plan) -> Result<usize> {
+pub(crate) fn run(chosen: &[Program], plan: &Plan) -> Result<usize> {
     let (links, mut failures) = (plan.links()?, 0);
     plan.print_preamble(LEGEND)?;
     for link in links {

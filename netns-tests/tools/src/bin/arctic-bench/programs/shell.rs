@@ -10,19 +10,19 @@ use netns_tests::lab::{Host, Lab, Process};
 
 use crate::laboratory::until_ready;
 
-pub struct Shell {
+pub(crate) struct Shell {
     pub directory: PathBuf,
 }
 
 impl Shell {
-    pub fn new(lab: &Lab) -> Result<Shell> {
+    pub(crate) fn new(lab: &Lab) -> Result<Shell> {
         let directory = lab.scratch().join("programs");
         fs::create_dir(&directory)?;
         Ok(Shell { directory })
     }
 
     /// The script sees neither the user's proxy nor the user's configuration files.
-    pub fn spawn(&self, host: &Host, script: &str) -> Result<Process> {
+    pub(crate) fn spawn(&self, host: &Host, script: &str) -> Result<Process> {
         let log = File::options().create(true).append(true).open(self.directory.join("log"))?;
         let mut command = host.command("sh");
         command.args(["-ec", script]).current_dir(&self.directory);
@@ -31,20 +31,20 @@ impl Shell {
         host.spawn(command)
     }
 
-    pub fn run(&self, host: &Host, script: &str) -> Result<()> {
+    pub(crate) fn run(&self, host: &Host, script: &str) -> Result<()> {
         let status = self.spawn(host, script)?.wait(DEADLINE)?;
         ensure!(status.is_some_and(|status| status.success()), "`{script}` failed: {}", self.last_message());
         Ok(())
     }
 
     /// Starts a server, and waits until it has opened its UDP port.
-    pub fn serve(&self, host: &Host, port: u16, command: &str) -> Result<Process> {
+    pub(crate) fn serve(&self, host: &Host, port: u16, command: &str) -> Result<Process> {
         let server = self.spawn(host, &format!("exec {command}"))?;
         until_ready(|| host.sh(&format!("ss -Huln sport = {port} | grep ."))).with_context(|| self.last_message())?;
         Ok(server)
     }
 
-    pub fn last_message(&self) -> String {
+    pub(crate) fn last_message(&self) -> String {
         let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
         log.lines().last().unwrap_or("the log is empty").to_owned()
     }

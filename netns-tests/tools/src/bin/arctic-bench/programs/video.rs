@@ -21,7 +21,7 @@ const FFMPEG: &str = "ffmpeg -v error";
 const ENCODING: &str = "-f lavfi -i testsrc2 -c mpeg2video -g 1 -b:v 4M -minrate 4M -maxrate 4M -bufsize 400k";
 const CHECKSUMS: &str = "-c copy -flush_packets 1 -f framemd5";
 
-pub fn damaged_percent(program: Program, sites: &TwoSites) -> Result<f64> {
+pub(crate) fn damaged_percent(program: Program, sites: &TwoSites) -> Result<f64> {
     let shell = Shell::new(&sites.lab)?;
     shell.run(&sites.client, &format!("{FFMPEG} {ENCODING} -t {SECONDS} clip.ts"))?;
     shell.run(&sites.client, &format!("{FFMPEG} -i clip.ts {CHECKSUMS} sent"))?;

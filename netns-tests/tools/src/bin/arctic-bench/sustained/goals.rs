@@ -27,7 +27,7 @@ const QUEUED_RTT_MAX_MS: f64 = 300.0;
 /// A measured value and its upper bound.
 type Bounded = (f64, f64);
 
-pub fn judge(found: &Found, plan: &Plan, verdicts: &mut Verdicts) {
+pub(crate) fn judge(found: &Found, plan: &Plan, verdicts: &mut Verdicts) {
     if let Some(rival) = best_rival(found) {
         let name = rival.name();
         verdicts.at_least(format!("throughput of auto / best rival ({name})"), auto_ratio(found), AUTO_USUAL);
@@ -51,7 +51,7 @@ pub fn judge(found: &Found, plan: &Plan, verdicts: &mut Verdicts) {
     }
 }
 
-pub fn summarize(all: &[Found], verdicts: &mut Verdicts) {
+pub(crate) fn summarize(all: &[Found], verdicts: &mut Verdicts) {
     let usual = |found: &Found| Some(auto_ratio(found)? >= AUTO_USUAL);
     let goal = format!("share of links on which auto has {AUTO_USUAL} of the best rival's throughput");
     share_of_links(all, &goal, usual, MOST_LINKS, verdicts);

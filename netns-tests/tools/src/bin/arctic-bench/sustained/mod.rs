@@ -46,7 +46,7 @@ impl Found<'_> {
 
 /// Measures all methods on all links, prints a table for each link and a summary, and returns the number of runs that
 /// failed.
-pub fn run(links: &[Link], plan: &Plan) -> usize {
+pub(crate) fn run(links: &[Link], plan: &Plan) -> usize {
     let methods = plan.sustained_methods();
     let (shallow, others): (Vec<&Link>, Vec<&Link>) = links.iter().partition(|link| link.has_short_queue());
     let measure_all = |links: &[&Link], processors: f64| {

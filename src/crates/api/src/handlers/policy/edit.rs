@@ -33,7 +33,7 @@ enum Operation {
 }
 
 impl Edit {
-    pub fn read(r: &Request) -> Result<Self, Refused> {
+    pub(crate) fn read(r: &Request) -> Result<Self, Refused> {
         let body = Body::parse(&r.body)?;
         if json::names::<SetPolicy>().iter().filter(|key| body.has(key)).count() > 1 {
             return Err(invalid("a request can have only one of the fields `rules`, `add` and `delete`"));
@@ -49,7 +49,11 @@ impl Edit {
     }
 
     /// Applies the edit to `old`. Returns the new policy, the intent against which `?wait=applied` checks it, and a summary.
-    pub fn apply(self, view: &View<'_>, old: Option<Policy>) -> Result<(Option<Policy>, Intent, String), Refused> {
+    pub(crate) fn apply(
+        self,
+        view: &View<'_>,
+        old: Option<Policy>,
+    ) -> Result<(Option<Policy>, Intent, String), Refused> {
         if self.if_version.is_some_and(|version| version != version_of(old.as_ref())) {
             return Err(Refused::new(Code::Conflict, "somebody else has changed the policy since it was read")
                 .with_hint("nothing was written; check the new rules with `arctic policy list`, and try again"));

@@ -51,7 +51,7 @@ fn with_global_options_hint(command: Command) -> Command {
 }
 
 /// Returns the text of `arctic help options`.
-pub fn global_options_help(root: Command) -> String {
+pub(crate) fn global_options_help(root: Command) -> String {
     let shown = |arg: Arg| arg.hide(false).hide_env_values(true);
     let template = "Every command accepts these options, before or after its name:\n\n{options}";
     root.disable_help_flag(true)

@@ -24,26 +24,28 @@ mod up;
 mod uplinks;
 mod usage;
 
-pub use admission::{AdmissionArgs, WaitingHostArgument};
-pub use capture::CaptureCommand;
-pub use class::ClassArg;
-pub use completion::{CompleteArgs, Shell};
-pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
-pub use config::{CacheCommand, ConfigCommand};
-pub use credentials::{CredentialsCommand, LoginArgs};
-pub use diagnostics::{PerfArgs, PingArgs, SupportCommand, TestArgs};
-pub use globals::{ColorWhen, Format, Globals};
-pub use help::global_options_help;
-pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
-pub use invitations::{InvitationsCommand, InviteArgs};
-pub use monitoring::{AuditCommand, EventsArgs, FlowsArgs, LogsArgs, NotificationsCommand};
-pub use raw_api::ApiArgs;
-pub use routes::{RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs};
-pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
+pub(crate) use admission::{AdmissionArgs, WaitingHostArgument};
+pub(crate) use capture::CaptureCommand;
+pub(crate) use class::ClassArg;
+pub(crate) use completion::CompleteArgs;
+pub use completion::Shell;
+pub(crate) use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
+pub(crate) use config::{CacheCommand, ConfigCommand};
+pub(crate) use credentials::{CredentialsCommand, LoginArgs};
+pub(crate) use diagnostics::{PerfArgs, PingArgs, SupportCommand, TestArgs};
+pub(crate) use globals::{ColorWhen, Format, Globals};
+pub(crate) use help::global_options_help;
+pub use host::AgentCommand;
+pub(crate) use host::{BackupCommand, BackupRestoreArgs, BackupSaveArgs};
+pub(crate) use invitations::{InvitationsCommand, InviteArgs};
+pub(crate) use monitoring::{AuditCommand, EventsArgs, FlowsArgs, LogsArgs, NotificationsCommand};
+pub(crate) use raw_api::ApiArgs;
+pub(crate) use routes::{RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs};
+pub(crate) use sites::{PolicyCommand, RuleArgs, SitesCommand};
 pub use switches::*;
-pub use up::UpArgs;
-pub use uplinks::{UplinkArgs, UplinksCommand};
-pub use usage::{UsageArgs, parse_day};
+pub(crate) use up::UpArgs;
+pub(crate) use uplinks::{UplinkArgs, UplinksCommand};
+pub(crate) use usage::{UsageArgs, parse_day};
 
 use super::values::parse_rate_mbps;
 use arctic_core::model::{PeerStatus, PublicKey, Transport};
@@ -65,7 +67,7 @@ pub struct Cli {
 
 impl Cli {
     /// Parses the arguments. An empty environment variable counts as not set.
-    pub fn try_parse_args(args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    pub(crate) fn try_parse_args(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         let without_empty_variable = |arg: Arg| {
             let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
             if is_empty { arg.env(None::<&str>) } else { arg }
@@ -519,7 +521,7 @@ pub enum LicenseCommand {
 }
 
 /// The default validity of a self-signed license in days. It is a hundred years, so that nobody has to renew it.
-pub const LICENSE_DAYS: u32 = 36500;
+pub(crate) const LICENSE_DAYS: u32 = 36500;
 
 #[derive(Args, Clone)]
 pub struct LicenseCreateArgs {

@@ -51,12 +51,12 @@ pub struct UpArgs {
 
 impl UpArgs {
     /// Returns the flag that makes this host a server, with the interfaces that it names.
-    pub fn server_flag(&self) -> Option<(&'static str, &[String])> {
+    pub(crate) fn server_flag(&self) -> Option<(&'static str, &[String])> {
         let inline = self.inline.as_deref().map(|interfaces| ("--inline", interfaces));
         inline.or(self.host_to_host.as_deref().map(|interfaces| ("--host-to-host", interfaces)))
     }
 
-    pub fn has_flags(&self) -> bool {
+    pub(crate) fn has_flags(&self) -> bool {
         let Self { name, join, license_file, public_address, advertise, accept_routes, uplinks, invite, .. } = self;
         let values = [name.is_some(), join.is_some(), license_file.is_some(), *accept_routes, *invite];
         let lists = [public_address.len(), advertise.len(), uplinks.len()];

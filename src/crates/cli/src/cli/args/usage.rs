@@ -47,7 +47,7 @@ fn check_time(text: &str) -> Result<String, String> {
 }
 
 /// Returns the start of a day, on the same clock as `now`.
-pub fn parse_day(text: &str, now: UnixTime) -> Result<UnixTime, String> {
+pub(crate) fn parse_day(text: &str, now: UnixTime) -> Result<UnixTime, String> {
     // 1970 began on a Thursday.
     const WEEK: [&str; 7] = ["thursday", "friday", "saturday", "sunday", "monday", "tuesday", "wednesday"];
     let (word, today) = (text.trim().to_lowercase(), now.as_secs() / DAY_S);

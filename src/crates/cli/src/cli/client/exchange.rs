@@ -23,7 +23,7 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 
 /// The TCP connect timeout. The CLI skips an agent that does not accept the connection within this time.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response body that is accepted. A list of 10 000 services takes about 8 MiB.
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
 const MASK: &str = "***";
@@ -32,7 +32,7 @@ const SECRET_KEYS: [&str; 8] =
 
 /// An HTTP request that is ready to be sent. It has all headers except `Host`.
 #[derive(Clone, Default)]
-pub struct PreparedRequest {
+pub(crate) struct PreparedRequest {
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
@@ -42,17 +42,17 @@ pub struct PreparedRequest {
 }
 
 impl PreparedRequest {
-    pub fn get(path: &str) -> Self {
+    pub(crate) fn get(path: &str) -> Self {
         Self { method: Method::GET, path: path.to_owned(), ..Self::default() }
     }
 }
 
-pub enum Connection {
+pub(crate) enum Connection {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-pub struct HttpResponse {
+pub(crate) struct HttpResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -61,10 +61,10 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    pub fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|v| v.to_str().ok())
     }
-    pub fn is_success(&self) -> bool {
+    pub(crate) fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
 }
@@ -72,7 +72,7 @@ impl HttpResponse {
 /// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 #[error("{} agent at {agent}: {reason}", if *.was_sent { "no response from" } else { "cannot connect to" })]
-pub struct ExchangeError {
+pub(crate) struct ExchangeError {
     pub agent: Endpoint,
     reason: String,
     /// Whether the request may have reached the agent and been executed. If not, it is safe to try another agent.
@@ -82,24 +82,24 @@ pub struct ExchangeError {
 }
 
 impl ExchangeError {
-    pub fn unsent(agent: &Endpoint, reason: String) -> Self {
+    pub(crate) fn unsent(agent: &Endpoint, reason: String) -> Self {
         Self { agent: agent.clone(), reason, was_sent: false, refusal: None }
     }
 
-    pub fn refused(agent: &Endpoint, error: CliError) -> Self {
+    pub(crate) fn refused(agent: &Endpoint, error: CliError) -> Self {
         let unsent = Self::unsent(agent, error.text.clone());
         Self { refusal: Some(Box::new(error)), ..unsent }
     }
 
     /// Converts the failure of a preparatory request into that of the request that it kept from being sent.
-    pub fn of_earlier_request(self) -> Self {
+    pub(crate) fn of_earlier_request(self) -> Self {
         Self { was_sent: false, ..self }
     }
 }
 
 /// Sends a request to `agent` and waits at most `limit` for the complete response, or for the headers of a streaming
 /// response.
-pub async fn exchange(
+pub(crate) async fn exchange(
     connection: Connection,
     agent: &Endpoint,
     prepared: &PreparedRequest,
@@ -121,19 +121,19 @@ fn request_of(agent: &Endpoint, prepared: &PreparedRequest) -> Result<Request<Fu
     request.body(Full::new(prepared.body.clone())).map_err(|e| format!("cannot build the request: {e}"))
 }
 
-pub async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
+pub(crate) async fn connect(agent: &Endpoint, limit: Duration) -> Result<TcpStream, ExchangeError> {
     let connecting = async { race::connect(look_up(agent.host()).await?, agent.port(), race::plain_socket).await };
     let connected = timeout(limit.min(CONNECT_TIMEOUT), connecting).await.unwrap_or_else(|e| Err(e.into()));
     connected.map_err(|e| ExchangeError::unsent(agent, connect_reason(&e)))
 }
 
-pub fn is_loopback(agent: &Endpoint) -> bool {
+pub(crate) fn is_loopback(agent: &Endpoint) -> bool {
     agent.host() == "localhost" || agent.ip().is_some_and(|ip| ip.is_loopback())
 }
 
 /// Returns whether an agent's address belongs to this host, which is the case if the kernel would choose that same
 /// address as the source for reaching it. No packet is sent.
-pub async fn is_of_this_host(agent: &Endpoint) -> bool {
+pub(crate) async fn is_of_this_host(agent: &Endpoint) -> bool {
     let begins_there = |to: IpAddr| {
         let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0)).and_then(|socket| socket.connect((to, agent.port())).map(|()| socket));
@@ -172,12 +172,12 @@ async fn converse(
 }
 
 /// Formats a request for `--trace`.
-pub fn trace_request(base_url: &str, prepared: &PreparedRequest) -> String {
+pub(crate) fn trace_request(base_url: &str, prepared: &PreparedRequest) -> String {
     trace('>', &format!("{} {base_url}{}", prepared.method, prepared.path), &prepared.headers, &prepared.body)
 }
 
 /// Formats a response for `--trace`.
-pub fn trace_response(response: &HttpResponse) -> String {
+pub(crate) fn trace_response(response: &HttpResponse) -> String {
     trace('<', &response.status.to_string(), &response.headers, &response.body)
 }
 
@@ -232,7 +232,7 @@ fn masked_form(text: &str) -> String {
 }
 
 /// Replaces every client secret in `text` with `sec_***`, and every invitation with `inv_***`.
-pub fn mask_secrets(text: &str) -> String {
+pub(crate) fn mask_secrets(text: &str) -> String {
     masked(&masked(text, "sec_"), "inv_")
 }
 

@@ -14,7 +14,7 @@ use arctic_host::system::own_user;
 use serde_json::Value;
 
 impl Client {
-    pub fn refusal(&self, response: &HttpResponse) -> CliError {
+    pub(crate) fn refusal(&self, response: &HttpResponse) -> CliError {
         let mut error = CliError::from_response(response.status, &response.body, response.header("x-request-id"));
         let Some(agent) = self.agent() else { return error };
         if is_foreign(response) {
@@ -68,7 +68,7 @@ impl Client {
 }
 
 /// The error code for a server that responds at an agent's address, but is no agent.
-pub const FOREIGN_SERVER: &str = "NOT_AN_AGENT";
+pub(crate) const FOREIGN_SERVER: &str = "NOT_AN_AGENT";
 
 /// Returns whether a response comes from another program than an agent, which always sends a request id. A proxy's report
 /// about the agent behind it does not count.

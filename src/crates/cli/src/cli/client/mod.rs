@@ -1,16 +1,16 @@
 //! The CLI's HTTP client, which chooses the agent to connect to and authenticates each request (cli.md §5, api.md §2).
 
-pub mod exchange;
+pub(crate) mod exchange;
 mod failures;
 mod received;
-pub mod subscription;
-pub mod this_host;
-pub mod tokens;
-pub mod trust;
+pub(crate) mod subscription;
+pub(crate) mod this_host;
+pub(crate) mod tokens;
+pub(crate) mod trust;
 
-pub use failures::FOREIGN_SERVER;
+pub(crate) use failures::FOREIGN_SERVER;
 pub(crate) use received::list_of;
-pub use received::{Printable, Received, ResponseBody};
+pub(crate) use received::{Printable, Received, ResponseBody};
 
 use super::{
     Boxed,
@@ -41,7 +41,7 @@ use tokens::TokenCache;
 use trust::{AGENT_RESTRICTED, Purpose, Trust};
 
 const FORM: &str = "application/x-www-form-urlencoded";
-pub const RECOVERY_HEADER: &str = "x-arctic-recovery";
+pub(crate) const RECOVERY_HEADER: &str = "x-arctic-recovery";
 const TARGET_HEADER: &str = "x-arctic-target-peer";
 const LOCK_HEADER: &str = "x-arctic-lock";
 const LICENSE_HEADER: &str = "x-arctic-license-state";
@@ -49,7 +49,7 @@ const LICENSE_HEADER: &str = "x-arctic-license-state";
 const SYNC_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// How the CLI authenticates to the agent. The type does not implement `Debug`, because it holds secrets.
-pub enum Auth {
+pub(crate) enum Auth {
     Nobody,
     Token(String),
     Recovery(String),
@@ -58,7 +58,7 @@ pub enum Auth {
 
 /// One request to the API.
 #[derive(Default)]
-pub struct ApiRequest {
+pub(crate) struct ApiRequest {
     method: Method,
     path: String,
     body: Option<String>,
@@ -87,33 +87,33 @@ pub struct ApiRequest {
 
 impl ApiRequest {
     /// Builds an API request with any HTTP method, as `arctic api` needs.
-    pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
+    pub(crate) fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
         Self { method, path: path.into(), body, ..Self::default() }
     }
-    pub fn get(path: impl Into<String>) -> Self {
+    pub(crate) fn get(path: impl Into<String>) -> Self {
         Self::new(Method::GET, path, None)
     }
     /// Builds a POST request. `body` is a JSON value, or JSON text that must reach the agent byte for byte, such as a
     /// license.
-    pub fn post(path: impl Into<String>, body: &impl Display) -> Self {
+    pub(crate) fn post(path: impl Into<String>, body: &impl Display) -> Self {
         Self::new(Method::POST, path, Some(body.to_string()))
     }
     /// Builds a PUT request. `body` is a JSON value or JSON text, as for [`Self::post`].
-    pub fn put(path: impl Into<String>, body: &impl Display) -> Self {
+    pub(crate) fn put(path: impl Into<String>, body: &impl Display) -> Self {
         Self::new(Method::PUT, path, Some(body.to_string()))
     }
-    pub fn post_empty(path: impl Into<String>) -> Self {
+    pub(crate) fn post_empty(path: impl Into<String>) -> Self {
         Self::new(Method::POST, path, None)
     }
-    pub fn delete(path: impl Into<String>) -> Self {
+    pub(crate) fn delete(path: impl Into<String>) -> Self {
         Self::new(Method::DELETE, path, None)
     }
     /// Builds the request for the agent's identity, which needs no credential.
-    pub fn identity() -> Self {
+    pub(crate) fn identity() -> Self {
         Self::get("/v1/cluster/identity").public()
     }
     /// Builds the request that makes the agent sync with every peer immediately.
-    pub fn sync() -> Self {
+    pub(crate) fn sync() -> Self {
         Self::post_empty("/v1/cluster/sync").min_timeout(SYNC_TIMEOUT)
     }
     /// Like [`Self::sync`], but the agent waits only briefly for those of `peers` that stay silent.
@@ -123,62 +123,62 @@ impl ApiRequest {
         Self { preference: (!peers.is_empty()).then_some(preference), ..Self::sync() }
     }
     /// Marks the request as one that needs no credential.
-    pub fn public(self) -> Self {
+    pub(crate) fn public(self) -> Self {
         Self { public: true, ..self }
     }
-    pub fn with_recovery_token(self, token: Option<&str>) -> Self {
+    pub(crate) fn with_recovery_token(self, token: Option<&str>) -> Self {
         Self { recovery_token: token.map(str::to_owned), ..self }
     }
-    pub fn min_timeout(self, min_timeout: Duration) -> Self {
+    pub(crate) fn min_timeout(self, min_timeout: Duration) -> Self {
         Self { min_timeout: Some(min_timeout), ..self }
     }
     /// Makes the connected agent forward the request to `peer`.
-    pub fn at(self, peer: PeerId) -> Self {
+    pub(crate) fn at(self, peer: PeerId) -> Self {
         Self { at: Some(peer), ..self }
     }
     /// Disables failover to another agent for this read request, because its result will be used in a write to the same
     /// agent.
-    pub fn no_failover(self) -> Self {
+    pub(crate) fn no_failover(self) -> Self {
         Self { no_failover: true, ..self }
     }
     /// Makes the agent reject this API write request if the object to change is no longer at `version` (`If-Match`).
-    pub fn if_match(self, version: u64) -> Self {
+    pub(crate) fn if_match(self, version: u64) -> Self {
         Self { if_match: Some(version), ..self }
     }
     /// Asks for full objects in a list, as if each had been requested individually.
-    pub fn whole(self) -> Self {
+    pub(crate) fn whole(self) -> Self {
         Self { preference: Some(HeaderValue::from_static("return=representation")), ..self }
     }
     /// Says that the agent joins the cluster of the peer that it adds, and takes that cluster's policy.
-    pub fn joining(self) -> Self {
+    pub(crate) fn joining(self) -> Self {
         Self { preference: Some(HeaderValue::from_static("join")), ..self }
     }
     /// Asks the agent to probe the peers concerned before it responds.
-    pub fn probing(self) -> Self {
+    pub(crate) fn probing(self) -> Self {
         Self { preference: Some(HeaderValue::from_static("probe")), ..self }
     }
     /// Asks `doctor` to probe every peer, which takes longer if one has just failed.
-    pub fn probing_all(self) -> Self {
+    pub(crate) fn probing_all(self) -> Self {
         Self { preference: Some(HeaderValue::from_static("probe, probe-others")), ..self }
     }
     /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
     /// has taken effect.
-    pub fn applied(self) -> Self {
+    pub(crate) fn applied(self) -> Self {
         Self { waits: true, ..self }
     }
-    pub fn with_query(mut self, pairs: &[(&str, String)]) -> Self {
+    pub(crate) fn with_query(mut self, pairs: &[(&str, String)]) -> Self {
         for (key, value) in pairs {
             let mark = if self.path.contains('?') { '&' } else { '?' };
             self.path = format!("{}{mark}{key}={}", self.path, percent_encoded(value));
         }
         self
     }
-    pub fn is_get(&self) -> bool {
+    pub(crate) fn is_get(&self) -> bool {
         self.method == Method::GET
     }
 }
 
-pub struct Client {
+pub(crate) struct Client {
     /// The addresses of the agents that the CLI may send API requests to, in the order in which they are tried.
     agents: Vec<Endpoint>,
     /// How many addresses at the start of `agents` belong to the agent that the operator selected. The remaining
@@ -206,7 +206,7 @@ pub struct Client {
 
 impl Client {
     /// Creates an API client that talks to a single agent, without failover. `agents` lists that agent's addresses.
-    pub fn new(agents: Vec<Endpoint>, auth: Auth, tokens: TokenCache, log: Log) -> Self {
+    pub(crate) fn new(agents: Vec<Endpoint>, auth: Auth, tokens: TokenCache, log: Log) -> Self {
         Self {
             intended: agents.len(),
             agents,
@@ -228,14 +228,14 @@ impl Client {
 
     /// Sends all further API requests to the addresses in `agents`. The first `intended` addresses belong to the agent
     /// that the operator selected, and the rest to other agents, for failover.
-    pub fn use_agents(&mut self, agents: Vec<Endpoint>, intended: usize) {
+    pub(crate) fn use_agents(&mut self, agents: Vec<Endpoint>, intended: usize) {
         (self.agents, self.intended) = (agents, intended);
         self.last_used.set(0);
         self.fresh_token.take();
     }
 
     /// Sends all further requests to the agent that responded last, without failover.
-    pub fn pin_agent(&mut self) {
+    pub(crate) fn pin_agent(&mut self) {
         let agents = match self.failover() {
             Some((_, other)) => vec![other.clone()],
             None => self.agents[..self.intended].to_vec(),
@@ -245,29 +245,29 @@ impl Client {
     }
 
     /// Returns the agent address that responded last, or the first address if none has responded yet.
-    pub fn agent(&self) -> Option<&Endpoint> {
+    pub(crate) fn agent(&self) -> Option<&Endpoint> {
         self.agents.get(self.last_used.get())
     }
 
     /// Returns the identity key that the agent that responded last has proved over TLS.
-    pub fn agent_key(&self) -> Option<PublicKey> {
+    pub(crate) fn agent_key(&self) -> Option<PublicKey> {
         self.trust.key_of(self.agent()?)
     }
 
     /// Returns the restricted member from which the responses come, directly or through `--peer`.
-    pub fn restricted_responder(&self) -> Option<PeerId> {
+    pub(crate) fn restricted_responder(&self) -> Option<PeerId> {
         let connected = self.agent().and_then(|agent| self.trust.restricted_at(agent));
         connected.or(self.target.filter(|target| target.is_restricted()))
     }
 
     /// Returns whether the client knows another agent to fail over to.
-    pub fn lists_others(&self) -> bool {
+    pub(crate) fn lists_others(&self) -> bool {
         self.agents.len() > self.intended
     }
 
     /// After a failover, returns the address of the agent that the operator selected and the address of the agent that
     /// responded instead.
-    pub fn failover(&self) -> Option<(&Endpoint, &Endpoint)> {
+    pub(crate) fn failover(&self) -> Option<(&Endpoint, &Endpoint)> {
         let other = self.agent().filter(|_| self.last_used.get() >= self.intended)?;
         self.agents.first().map(|intended| (intended, other))
     }
@@ -293,7 +293,7 @@ impl Client {
     }
 
     /// Sends a request and parses its successful response. An empty body yields the default value of `T`.
-    pub async fn json<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
+    pub(crate) async fn json<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
         let body = self.body_of(&request).await?;
         read(&format!("{} {}", request.method, request.path), &body)
     }
@@ -320,7 +320,7 @@ impl Client {
 
     /// Sends a request and returns the response, whatever its status. If the agent rejects a cached token, or a token
     /// that this client fetched has expired, fetches a new token and retries once.
-    pub fn send<'a>(&'a self, request: &'a ApiRequest) -> Boxed<'a, HttpResponse> {
+    pub(crate) fn send<'a>(&'a self, request: &'a ApiRequest) -> Boxed<'a, HttpResponse> {
         Box::pin(async move {
             let (token, was_cached) = self.token_for(request).await?;
             let candidates = self.candidates(request);
@@ -393,13 +393,13 @@ impl Client {
 
     /// Verifies that the agent accepts the client id and secret, by exchanging them for a new access token. A cached
     /// token would prove nothing about the secret.
-    pub async fn prove(&self) -> Result<(), CliError> {
+    pub(crate) async fn prove(&self) -> Result<(), CliError> {
         self.fetch_token(self.intended).await.map(drop)
     }
 
     /// Returns the address of an agent that responds, and an access token for its dashboard. The token is newly issued,
     /// unless the operator passed one.
-    pub async fn token_for_browser(&self) -> Result<(Endpoint, String), CliError> {
+    pub(crate) async fn token_for_browser(&self) -> Result<(Endpoint, String), CliError> {
         let token = match &self.auth {
             Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,
             Auth::Token(token) => {
@@ -418,7 +418,7 @@ impl Client {
 
     /// Returns whether the connected agent accepts the given client id and secret. The access token that this check
     /// obtains is discarded.
-    pub async fn accepts(&self, client_id: &str, client_secret: &str) -> bool {
+    pub(crate) async fn accepts(&self, client_id: &str, client_secret: &str) -> bool {
         let auth =
             Auth::Credential { client_id: client_id.to_owned(), client_secret: Secret::from_input(client_secret) };
         let agents = self.agent().cloned().into_iter().collect();
@@ -429,7 +429,7 @@ impl Client {
     }
 
     /// Opens an event stream and returns the response body, which is read as it arrives.
-    pub async fn stream(&self, request: ApiRequest, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
+    pub(crate) async fn stream(&self, request: ApiRequest, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
         let request = ApiRequest { is_stream: true, last_event_id, ..request };
         let mut response = self.send(&request).await?;
@@ -584,13 +584,13 @@ impl Client {
 
     /// Suppresses the CLI's warnings about the license state and about failing over to another agent, for commands that
     /// report both themselves.
-    pub fn without_warnings(&self) {
+    pub(crate) fn without_warnings(&self) {
         self.without_license_warning();
         self.warned_of_failover.set(true);
     }
 
     /// Suppresses the license warning, for commands that show the license state themselves.
-    pub fn without_license_warning(&self) {
+    pub(crate) fn without_license_warning(&self) {
         self.hides_license_state.set(true);
     }
 
@@ -608,17 +608,17 @@ impl Client {
 }
 
 /// Removes the options that were not given, which are null, from the body of a request.
-pub fn given_options(mut body: Value) -> Value {
+pub(crate) fn given_options(mut body: Value) -> Value {
     body.as_object_mut().into_iter().for_each(|options| options.retain(|_, value| !value.is_null()));
     body
 }
 
 /// Parses a response body. `request` names the request in the error message.
-pub fn read<T: ResponseBody>(request: &str, body: &Value) -> Result<T, CliError> {
+pub(crate) fn read<T: ResponseBody>(request: &str, body: &Value) -> Result<T, CliError> {
     T::read(body).map_err(|e| CliError::internal(format!("the response to {request} is malformed: {e}")))
 }
 
-pub fn failover_warning(intended: &Endpoint, other: &Endpoint) -> String {
+pub(crate) fn failover_warning(intended: &Endpoint, other: &Endpoint) -> String {
     format!("the agent at {intended} does not respond; using the agent at {other} instead")
 }
 
@@ -632,7 +632,7 @@ fn plain_headers() -> HeaderMap {
 }
 
 /// Percent-encodes every byte except the unreserved characters of RFC 3986.
-pub fn percent_encoded(text: &str) -> String {
+pub(crate) fn percent_encoded(text: &str) -> String {
     let encode = |b: u8| match b {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(b).to_string(),
         _ => format!("%{b:02X}"),

@@ -11,14 +11,14 @@ use std::ops::{Deref, DerefMut};
 
 /// A response, or an object in one, together with the JSON from which it was read.
 #[derive(Clone, Default)]
-pub struct Received<T> {
+pub(crate) struct Received<T> {
     pub body: T,
     pub json: Value,
 }
 
 impl<T> Received<T> {
     /// Returns the objects of the list at `key`, each with its own JSON. Use it through [`list_of!`].
-    pub fn into_list<U>(mut self, key: &str, field: fn(T) -> Vec<U>) -> Vec<Received<U>> {
+    pub(crate) fn into_list<U>(mut self, key: &str, field: fn(T) -> Vec<U>) -> Vec<Received<U>> {
         let objects = self.json.get_mut(key).and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default();
         field(self.body).into_iter().zip(objects).map(|(body, json)| Received { body, json }).collect()
     }
@@ -58,7 +58,7 @@ impl<T> DerefMut for Received<T> {
 }
 
 /// A type as which a response can be read: its struct, or that struct as [`Received`].
-pub trait ResponseBody: Sized {
+pub(crate) trait ResponseBody: Sized {
     /// Reads a response. Null, which stands for an empty body, gives the default.
     fn read(json: &Value) -> Result<Self, Malformed>;
 }
@@ -76,7 +76,7 @@ impl<T: DeserializeOwned + Default> ResponseBody for Received<T> {
 }
 
 /// An object that the CLI can print.
-pub trait Printable {
+pub(crate) trait Printable {
     /// Returns the JSON keys that every such object has, in display order.
     fn keys() -> Vec<&'static str>;
     fn json(&self) -> &Value;

@@ -22,7 +22,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(45);
 const LINE_MAX_BYTES: usize = 1 << 20;
 
 /// A request for an agent's events or log lines.
-pub struct Subscription<T: 'static> {
+pub(crate) struct Subscription<T: 'static> {
     pub path: &'static str,
     pub query: Vec<(&'static str, String)>,
     /// What error messages call the entries of the subscribed stream, such as "events".
@@ -36,7 +36,7 @@ pub struct Subscription<T: 'static> {
 
 impl<T: Printable + ResponseBody> Subscription<T> {
     /// Returns all events or log lines that the agent has stored, oldest first.
-    pub async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
+    pub(crate) async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
         loop {
@@ -50,7 +50,7 @@ impl<T: Printable + ResponseBody> Subscription<T> {
 
     /// Prints events or log lines as they arrive, until the operator interrupts the command. If the stream ends or
     /// times out, reconnects and resumes after the last entry.
-    pub async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
+    pub(crate) async fn follow(&self, session: &CliSession) -> Result<(), CliError> {
         let mut last = self.since.map(|_| ALL.to_owned());
         loop {
             let mut stream = self.open(session, last.as_deref()).await?;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn agent() -> Result<Endpoint, CliError> {
+pub(crate) async fn agent() -> Result<Endpoint, CliError> {
     let (address, _) = settings().await;
     let host = if address.ip().is_unspecified() { "localhost".to_owned() } else { address.ip().to_string() };
     Endpoint::new(&host, address.port())
@@ -21,7 +21,7 @@ pub async fn agent() -> Result<Endpoint, CliError> {
 
 /// Reads the recovery token of the client's agent from its file, so that root does not have to name the file. Fails
 /// with `error` if that agent runs on another host, or if the file cannot be read.
-pub async fn recovery_token(client: &Client, error: CliError) -> Result<String, CliError> {
+pub(crate) async fn recovery_token(client: &Client, error: CliError) -> Result<String, CliError> {
     match client.agent() {
         Some(agent) if is_of_this_host(agent).await => {}
         _ => return Err(error),

@@ -27,23 +27,23 @@ struct TokenFile {
 }
 
 /// The access token cache. Its methods never fail: if the file is unusable, every command fetches its own token.
-pub struct TokenCache {
+pub(crate) struct TokenCache {
     path: Option<PathBuf>,
     log: Log,
 }
 
 impl TokenCache {
-    pub fn new(path: Option<PathBuf>, log: Log) -> Self {
+    pub(crate) fn new(path: Option<PathBuf>, log: Log) -> Self {
         Self { path, log }
     }
 
-    pub fn get(&self, client_id: &str, now_ms: u64) -> Option<String> {
+    pub(crate) fn get(&self, client_id: &str, now_ms: u64) -> Option<String> {
         let token = self.read().tokens.remove(client_id)?;
         let usable = now_ms.saturating_add(EXPIRY_MARGIN.as_millis() as u64) < token.expires_at_ms;
         usable.then_some(token.access_token)
     }
 
-    pub fn put(&self, client_id: &str, access_token: &str, lifetime: Duration, now_ms: u64) {
+    pub(crate) fn put(&self, client_id: &str, access_token: &str, lifetime: Duration, now_ms: u64) {
         let expires_at_ms = now_ms.saturating_add(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
         let token = CachedToken { access_token: access_token.to_owned(), expires_at_ms };
         let stored = self.change(|file| {
@@ -71,7 +71,7 @@ impl TokenCache {
 }
 
 /// Reads a claim of an access token without verifying the token.
-pub fn claim_of(token: &str, name: &str) -> Option<String> {
+pub(crate) fn claim_of(token: &str, name: &str) -> Option<String> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice::<serde_json::Value>(&claims).ok()?[name].as_str().map(str::to_owned)
 }

@@ -29,7 +29,7 @@ const LOGIN_HINT: &str =
 
 /// Runs `arctic login`: verifies the credential that the operator passed and stores it in the config file. Without one,
 /// authenticates with the recovery token and stores a newly issued credential.
-pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> {
+pub(crate) async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> {
     if globals.dry_run || given(&globals.peer).is_some() {
         return Err(CliError::usage(
             "login does not support --peer or --dry-run: it logs in to the agent you are connected to and \
@@ -56,7 +56,7 @@ pub async fn login(globals: &Globals, args: &LoginArgs) -> Result<(), CliError> 
 }
 
 /// Describes a credential that has just been stored in the config file.
-pub struct Login {
+pub(crate) struct Login {
     /// The key of the entry in the config file.
     pub entry: String,
     cluster_id: String,
@@ -69,7 +69,7 @@ pub struct Login {
 
 /// A client id together with its secret. The type does not implement `Debug`, so that the secret cannot be logged.
 #[derive(serde::Deserialize)]
-pub struct IssuedCredential {
+pub(crate) struct IssuedCredential {
     client_id: String,
     client_secret: String,
 }
@@ -77,18 +77,18 @@ pub struct IssuedCredential {
 impl IssuedCredential {
     /// Builds a credential from the client id and secret in an API response. A dry run returns neither, so both become
     /// empty strings, which are never stored.
-    pub fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
+    pub(crate) fn new(client_id: Option<String>, client_secret: Option<String>) -> Self {
         Self { client_id: client_id.unwrap_or_default(), client_secret: client_secret.unwrap_or_default() }
     }
 
-    pub fn auth(&self) -> Auth {
+    pub(crate) fn auth(&self) -> Auth {
         Auth::Credential { client_id: self.client_id.clone(), client_secret: Secret::from_input(&self.client_secret) }
     }
 }
 
 /// Makes the session authenticate with the local agent's recovery token, which root can read from a file. Does nothing
 /// if the operator has already passed an access token or a recovery token.
-pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
+pub(crate) async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     if matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. }) {
         let error = CliError::usage("cannot log in without a credential or a recovery token").with_hint(LOGIN_HINT);
         session.client.auth = Auth::Recovery(this_host::recovery_token(&session.client, error).await?);
@@ -99,7 +99,7 @@ pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
 /// Stores a credential in the config file, together with the cluster's peers. The credential is `known` if given, or
 /// else the one that the session uses. If the session authenticates with a token instead, the agent issues a new
 /// credential.
-pub async fn keep_login(
+pub(crate) async fn keep_login(
     globals: &Globals,
     session: &CliSession,
     known: Option<IssuedCredential>,
@@ -173,7 +173,7 @@ fn pins(session: &CliSession, peers: &[Peer]) -> BTreeMap<String, String> {
 
 /// Pins the keys of the members of a cluster whose credential is already in the config file. What a restricted
 /// member lists is not pinned.
-pub async fn pin_members(session: &CliSession) -> Result<(), CliError> {
+pub(crate) async fn pin_members(session: &CliSession) -> Result<(), CliError> {
     let (Some(path), Some(cluster)) = (&session.config_path, &session.cluster) else { return Ok(()) };
     let pins = match session.peers().await {
         Err(e) if cannot_list(&e) => pins(session, &[session.own_peer().await?]),
@@ -191,7 +191,7 @@ pub async fn pin_members(session: &CliSession) -> Result<(), CliError> {
 
 /// Replaces a credential whose secret may have leaked: stores a new credential, then revokes the old one and all its
 /// tokens.
-pub async fn replace(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn replace(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let mut session = CliSession::open(globals).await?;
     let Some(old) = own_client(&session) else {
@@ -224,13 +224,13 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// The credentials that one peer issued, which become invalid when that peer is removed from the cluster.
-pub struct IssuerCredentials {
+pub(crate) struct IssuerCredentials {
     issuer: String,
     credentials: Vec<Credential>,
 }
 
 impl IssuerCredentials {
-    pub async fn with(session: &CliSession, issuer: &str) -> Result<IssuerCredentials, CliError> {
+    pub(crate) async fn with(session: &CliSession, issuer: &str) -> Result<IssuerCredentials, CliError> {
         let all = match session.send::<CredentialList>(ApiRequest::get("/v1/credentials")).await {
             Err(e) if cannot_list(&e) => {
                 session.log.warn(&format!(
@@ -246,7 +246,7 @@ impl IssuerCredentials {
     }
 
     /// Returns one line for each credential that a peer's removal invalidates, for the confirmation prompt.
-    pub fn words(&self, session: &CliSession) -> Vec<String> {
+    pub(crate) fn words(&self, session: &CliSession) -> Vec<String> {
         let own = own_client(session);
         let words = |c: &Credential| {
             let (id, scopes, what) = (&c.client_id, c.scopes.join(" "), c.description.clone());
@@ -273,7 +273,7 @@ impl IssuerCredentials {
     /// Keeps the operator from being locked out by the removal of a peer. If that peer issued the stored credential,
     /// gets a replacement from a remaining administrator. Fails if the operator would lose access, unless the
     /// session uses a recovery token.
-    pub async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
+    pub(crate) async fn keep_access(&self, session: &CliSession) -> Result<(), CliError> {
         if session.writing.dry_run || self.are_local() {
             return Ok(());
         }
@@ -337,7 +337,7 @@ fn locked_out(reason: &str) -> CliError {
 /// Returns the credential that the operator will use after `cluster init --force`, which invalidates the credentials
 /// that other peers issued. The stored credential is kept if the connected agent issued it; otherwise the agent issues
 /// a new one. Returns `None` in a dry run, or if the config file does not list the cluster.
-pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
+pub(crate) async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<IssuedCredential>, CliError> {
     let Some(entry) = session.entry().filter(|_| !session.writing.dry_run) else { return Ok(None) };
     session.check_responder()?;
     let staying = IssuerCredentials::with(session, &own.id).await?;
@@ -351,7 +351,7 @@ pub async fn for_new_cluster(session: &CliSession, own: &Peer) -> Result<Option<
 }
 
 /// Moves the agent from its old cluster's entry in the config file to an entry for its new cluster.
-pub fn move_to_new_cluster(
+pub(crate) fn move_to_new_cluster(
     session: &CliSession,
     cluster_id: &str,
     credential: &IssuedCredential,
@@ -416,7 +416,7 @@ fn store(session: &CliSession, made: &IssuedCredential, issuer: &Peer) -> Result
 }
 
 /// Builds the config file entry for a peer. The connected agent is listed with the address at which the CLI reached it.
-pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
+pub(crate) fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
     let is_called = peer.is_local && session.client.target.is_none();
     if let Some(agent) = session.client.agent().filter(|_| is_called) {
         return peer_entry(&peer.id, &peer.name, slice::from_ref(agent));
@@ -426,7 +426,7 @@ pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
 
 /// Triggers a cluster sync, so that every peer learns about new and revoked credentials immediately. A failure is
 /// ignored, because the next heartbeats spread the changes anyway.
-pub async fn sync_cluster(session: &CliSession, at: Option<PeerId>) {
+pub(crate) async fn sync_cluster(session: &CliSession, at: Option<PeerId>) {
     if let Err(e) = session.send::<Value>(at.into_iter().fold(ApiRequest::sync(), ApiRequest::at)).await {
         session.log.debug(&format!("cluster sync failed: {}", e.text));
     }

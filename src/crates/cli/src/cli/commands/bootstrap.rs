@@ -19,7 +19,7 @@ use std::path::Path;
 /// The body of a bootstrap request. The license is sent byte for byte, because serializing it again could invalidate
 /// its signature.
 #[derive(Default, Serialize)]
-pub struct BootstrapRequest<'a> {
+pub(crate) struct BootstrapRequest<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub license: Option<&'a RawValue>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -34,14 +34,14 @@ pub struct BootstrapRequest<'a> {
 }
 
 impl BootstrapRequest<'_> {
-    pub fn to_api_request(&self) -> ApiRequest {
+    pub(crate) fn to_api_request(&self) -> ApiRequest {
         let body = serde_json::to_string(self).expect("strings and raw JSON always serialize");
         ApiRequest::post("/v1/bootstrap", &body).public()
     }
 }
 
 /// Returns the recovery token given on the command line, in the environment or in a file.
-pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliError> {
+pub(crate) fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliError> {
     match given(&globals.recovery_token) {
         Some(token) => Ok(Some(token.to_owned())),
         None => globals.recovery_token_file.as_deref().map(|file| secret_in(file, "recovery token file")).transpose(),
@@ -49,7 +49,7 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
 }
 
 /// Sends a bootstrap request, and makes the client trust the identity key that the agent has created.
-pub async fn send(
+pub(crate) async fn send(
     client: &Client,
     request: impl Fn() -> ApiRequest,
     token: Option<&str>,
@@ -82,7 +82,7 @@ async fn send_with_token(
     client.json(request().with_recovery_token(Some(&token))).await.map_err(with_exact_text)
 }
 
-pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError> {
     let file = args.license_file.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
     let url = given(&globals.url).ok_or_else(|| {
         let error = CliError::new(Exit::Usage, "MISSING_FIELD", "--url is required for bootstrap");
@@ -185,7 +185,7 @@ fn save(
     Ok(())
 }
 
-pub fn entry_of(
+pub(crate) fn entry_of(
     client: &Client,
     agent: &Endpoint,
     name: &str,

@@ -24,11 +24,11 @@ const VERSION: u32 = 1;
 /// The minimum time between two refreshes of the completion cache that shell completion triggers, whether they succeed
 /// or not.
 const REFRESH_PAUSE: Duration = Duration::from_secs(30);
-pub const TTL_DEFAULT_S: u64 = 3600;
+pub(crate) const TTL_DEFAULT_S: u64 = 3600;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Cache {
+pub(crate) struct Cache {
     version: u32,
     updated_at: String,
     pub clusters: BTreeMap<String, CachedCluster>,
@@ -37,18 +37,18 @@ pub struct Cache {
 /// The cached peers and services of one cluster. Each object has at least an `id` and a `name`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct CachedCluster {
+pub(crate) struct CachedCluster {
     pub peers: Vec<Value>,
     pub services: Vec<Value>,
 }
 
-pub fn path() -> Option<PathBuf> {
+pub(crate) fn path() -> Option<PathBuf> {
     files::cache_dir().map(|dir| dir.join("completion.json"))
 }
 
 impl Cache {
     /// Reads the shell completion cache. Returns an empty cache if its file cannot be read.
-    pub fn read() -> Cache {
+    pub(crate) fn read() -> Cache {
         let text = path().and_then(|path| fs::read_to_string(path).ok());
         text.and_then(|t| serde_json::from_str(&t).ok()).filter(|c: &Cache| c.version == VERSION).unwrap_or_default()
     }
@@ -64,7 +64,7 @@ impl Cache {
 
     /// Returns the current content of the completion cache. If it is stale, also starts a background process that
     /// refreshes it for the next completion.
-    pub fn refreshed_behind(self) -> Self {
+    pub(crate) fn refreshed_behind(self) -> Self {
         let Some(asked) = path().map(|path| path.with_file_name("completion.asked")) else { return self };
         let config = config::path_or_default(None).and_then(|path| Config::read(&path));
         let Some(config) = config.ok().flatten().filter(|config| !config.clusters.is_empty()) else { return self };
@@ -83,7 +83,7 @@ impl Cache {
     }
 }
 
-pub async fn run(globals: &Globals, command: &CacheCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &CacheCommand) -> Result<(), CliError> {
     match command {
         CacheCommand::Refresh => refresh(globals).await,
         CacheCommand::Status => status(globals),

@@ -14,7 +14,7 @@ const PATH: &str = "/v1/capture";
 const OWN_SERVERS: &str = "If other sites use SSH or another server on this host itself, its input rules must accept that traffic \
     from arctic-tun*. The dry run does not check this.";
 
-pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let (response, changes) = match command {
         CaptureCommand::Get => (get(&session).await, [false; 2]),
@@ -59,7 +59,7 @@ async fn get(session: &CliSession) -> Result<Received<CaptureMode>, CliError> {
 }
 
 /// Names the rules that the host's firewall lacks, and counts the connections that bypass its routes.
-pub async fn warn_of_missing_rules(session: &CliSession) {
+pub(crate) async fn warn_of_missing_rules(session: &CliSession) {
     match get(session).await {
         Ok(capture) => {
             session.log.warn_all(&capture.warnings);

@@ -33,7 +33,7 @@ const LOCK_ROWS: [(&str, &str); 6] = [
 
 const IDENTITY: Noun<Received<Identity>> = Noun::of_response(&[]);
 
-pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     match command {
         ClusterCommand::Identity => session.print_one(&IDENTITY, session.send(ApiRequest::identity()).await?),

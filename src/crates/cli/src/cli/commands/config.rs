@@ -40,7 +40,7 @@ const SETTING: Noun = Noun {
     ],
 };
 
-pub async fn run(globals: &Globals, command: &ConfigCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &ConfigCommand) -> Result<(), CliError> {
     let changes = !matches!(command, ConfigCommand::View { .. } | ConfigCommand::Path | ConfigCommand::List);
     if globals.dry_run && changes {
         return Err(CliError::usage(

@@ -44,7 +44,7 @@ fn cell_endpoint(plane: &Received<Plane>, _: &'static str, _: &View) -> String {
 
 /// Runs `arctic ping`. Exits with 0 if the peer responds to every available kind of probe, 6 if it responds to some,
 /// and 4 if it responds to none.
-pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
+pub(crate) async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let request = ApiRequest::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
@@ -66,7 +66,7 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
 
 /// Runs `arctic test`. Exits with 0 if the server accepts the connection or gets the datagram, 4 if the target peer is unreachable, and 1
 /// otherwise.
-pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
+pub(crate) async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let mut body = json!({ "dest": args.dest, "src": args.src });
     if args.udp {

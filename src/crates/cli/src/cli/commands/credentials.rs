@@ -31,7 +31,7 @@ const CREDENTIAL: Noun<Received<Credential>> = Noun::of_response(&[
     Column::new("LAST-USED", key!(Credential.last_used_at), cell_time),
 ]);
 
-pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), CliError> {
     match command {
         CredentialsCommand::List => list(&CliSession::open(globals).await?).await,
         CredentialsCommand::Create { scopes, description } => {

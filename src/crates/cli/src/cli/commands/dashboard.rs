@@ -16,7 +16,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-pub async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, no_open: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let (agent, token) = session.client.token_for_browser().await.map_err(|e| session.explain_guess(e))?;
     // On loopback, HTTPS would protect nothing and only make the browser warn about the certificate.

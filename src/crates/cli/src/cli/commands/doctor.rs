@@ -27,7 +27,7 @@ const CHECK: Noun<Received<Check>> = Noun::of_response(&[
 ]);
 
 /// Runs `arctic doctor`. Exits with 0 if no check fails, 4 if no agent responds, and 6 otherwise.
-pub async fn run(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let (checks, has_agent) = collect_checks(&session, globals).await?;
@@ -57,7 +57,7 @@ const HOST: Noun<Received<Host>> = Noun::of_response(&[
 ]);
 
 /// Runs the checks of the connected agent, and adds what the other hosts have reported to it.
-pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let CheckList { checks, .. } = session.send(ApiRequest::get("/v1/doctor").probing_all()).await?;

@@ -52,7 +52,7 @@ fn cell_about(event: &Received<Event>, _: &'static str, _: &View) -> String {
     words.join(" ")
 }
 
-pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliError> {
+pub(crate) async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliError> {
     let AuditCommand::List { limit } = command;
     let session = CliSession::open(globals).await?;
     let request = ApiRequest::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
@@ -60,7 +60,7 @@ pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliE
     session.print_list(&AUDIT, entries, "The audit log is empty.")
 }
 
-pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
+pub(crate) async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let kind = args.kind.iter().map(|kind| ("type", kind.clone())).collect();
     let events = Subscription {

@@ -43,7 +43,7 @@ const LICENSE: &[(&str, &str)] = &[
 ];
 
 /// The keys of the config file that `config set` accepts, with their descriptions.
-pub const CONFIG: &[(&str, &str)] = &[
+pub(crate) const CONFIG: &[(&str, &str)] = &[
     ("current_cluster", "The cluster that commands act on by default"),
     ("default_peer", "The peer that the CLI contacts first. If empty, the first listed peer is used"),
     ("output_format", "The default output format: table, json or yaml"),
@@ -84,7 +84,7 @@ fn all() -> Vec<Known> {
 }
 
 /// Prints the fields that match `wanted`, which is `FIELD`, `OBJECT.FIELD`, or `OBJECT` for all fields of that object.
-pub fn run(globals: &Globals, wanted: &str) -> Result<(), CliError> {
+pub(crate) fn run(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let wanted = wanted.to_lowercase();
     let all = all();
     let fits = |(name, of, _): &&Known| match wanted.rsplit_once('.') {

@@ -28,7 +28,7 @@ const OTHER_AGENTS_HINT: &str = "An agent only sees the flows of services for wh
                                  Use --peer to query another agent.";
 
 /// The width of the longest IPv4 address with its port.
-pub const IPV4_WIDTH: usize = 21;
+pub(crate) const IPV4_WIDTH: usize = 21;
 
 const CLIENT: Column<Received<Flow>> =
     Column::new("CLIENT", key!(Flow.client), |flow, _, _| address_of(flow, &flow.client));
@@ -61,7 +61,7 @@ const FLOW: Noun<Received<Flow>> = Noun::of_response(&[
 
 /// Formats the client or destination address of a flow. The port is omitted for protocols that have none, such as ICMP,
 /// because the API reports 0 or the ping id in its place.
-pub fn address_of(flow: &Flow, text: &str) -> String {
+pub(crate) fn address_of(flow: &Flow, text: &str) -> String {
     let is_icmp = flow.protocol.starts_with("icmp");
     match text.parse::<SocketAddr>() {
         Ok(address) if is_icmp || address.port() == 0 => address.ip().to_string(),
@@ -71,7 +71,7 @@ pub fn address_of(flow: &Flow, text: &str) -> String {
 
 /// Shortens an address or a name by removing its middle. Addresses differ mostly in their last group and port, and the
 /// names of automatic services in their end.
-pub fn shortened(text: &str, width: usize) -> String {
+pub(crate) fn shortened(text: &str, width: usize) -> String {
     let length = text.chars().count();
     if length <= width {
         return text.to_owned();
@@ -91,7 +91,7 @@ fn verdict_of(flow: &Flow) -> Option<String> {
 }
 
 /// Returns the verdict on a flow. Only proxied TCP has one, so other flows show their protocol and treatment instead.
-pub fn verdict_or_protocol(flow: &Flow) -> String {
+pub(crate) fn verdict_or_protocol(flow: &Flow) -> String {
     verdict_of(flow).unwrap_or_else(|| match &flow.treatment {
         Some(treatment) => format!("({}, {treatment})", flow.protocol),
         None => format!("({})", flow.protocol),
@@ -236,7 +236,7 @@ fn cell_rtt(flow: &Received<Flow>, _: &'static str, _: &View) -> String {
     flow.rtt_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms}ms"))
 }
 
-pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
     let mut session = CliSession::open(globals).await?;
     let service = match &args.service {
         Some(service) => Some(session.service_id(service).await?),

@@ -19,7 +19,7 @@ use std::time::Duration;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `arctic health`. Exits with 0 if the agent is healthy, 4 if it is unreachable, and 6 if it reports a failure.
-pub async fn health(globals: &Globals, readyz: bool, gateway: bool) -> Result<(), CliError> {
+pub(crate) async fn health(globals: &Globals, readyz: bool, gateway: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let path = match readyz {
         _ if gateway => "/readyz?gateway=true",
@@ -64,7 +64,7 @@ fn health_text(status: &str, checks: &[ReadinessCheck]) -> String {
 
 /// Runs `arctic version`. Always exits with 0 (operations.md §7), because the CLI's version is known even if no agent
 /// responds.
-pub async fn version(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn version(globals: &Globals) -> Result<(), CliError> {
     let globals = Globals { timeout: Some(globals.timeout.unwrap_or(VERSION_TIMEOUT)), ..globals.clone() };
     let (view, log) = session::output_of(&globals)?;
     let mut builds = json!({ "cli": build(), "agent": null });

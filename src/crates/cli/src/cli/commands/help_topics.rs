@@ -70,12 +70,12 @@ fn codes() -> impl Iterator<Item = (&'static str, &'static str)> {
     CODES.lines().filter_map(|line| line.split_once("  "))
 }
 
-pub fn names() -> Vec<String> {
+pub(crate) fn names() -> Vec<String> {
     let topics = TOPICS.into_iter().chain(codes()).map(|(name, _)| name.to_owned());
     topics.chain([OPTIONS_TOPIC.to_owned()]).chain(super::completion::subcommands(&command())).collect()
 }
 
-pub fn help(topic: &[String]) -> Result<String, CliError> {
+pub(crate) fn help(topic: &[String]) -> Result<String, CliError> {
     let mut root = command();
     root.build();
     if let [one] = topic

@@ -9,12 +9,12 @@ use crate::cli::{
 use arctic_api_types::responses::{Host, HostList, HostUplink, Problem};
 use arctic_core::model::OrderBy;
 
-pub async fn list(session: &CliSession) -> Result<Vec<Received<Host>>, CliError> {
+pub(crate) async fn list(session: &CliSession) -> Result<Vec<Received<Host>>, CliError> {
     Ok(list_of!(session.client.json(ApiRequest::get("/v1/cluster/hosts")).await?, HostList.hosts))
 }
 
 /// Returns the host's name, with the age of its report if that may be out of date.
-pub fn title(host: &Host) -> String {
+pub(crate) fn title(host: &Host) -> String {
     let name = visible(&host.name);
     match host.age_s {
         Some(age) if !host.reachable => format!("{name} (last heard {})", age_text(age.max(1))),
@@ -23,7 +23,7 @@ pub fn title(host: &Host) -> String {
     }
 }
 
-pub fn uplinks_text(host: &Host) -> String {
+pub(crate) fn uplinks_text(host: &Host) -> String {
     let text = |HostUplink { name, state, degradation, .. }: &HostUplink| match degradation {
         Some(cause) => format!("{name} {state} ({cause})"),
         None => format!("{name} {state}"),
@@ -32,7 +32,7 @@ pub fn uplinks_text(host: &Host) -> String {
 }
 
 /// Returns the failures and the warnings of the other hosts. Every host's worst comes before any host's second.
-pub fn alerts(hosts: &[Received<Host>]) -> Vec<(&Host, &Problem)> {
+pub(crate) fn alerts(hosts: &[Received<Host>]) -> Vec<(&Host, &Problem)> {
     let others = hosts.iter().map(|host| &host.body).filter(|host| !host.is_local);
     let mut all: Vec<_> = others
         .flat_map(|host| host.problems.iter().enumerate().map(move |(place, problem)| (place, host, problem)))

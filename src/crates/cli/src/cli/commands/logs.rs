@@ -30,7 +30,7 @@ fn cell_message(line: &Value, key: &'static str, _: &View) -> String {
     message.trim_start().to_owned()
 }
 
-pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let level = args.level.iter().map(|level| ("level", level.clone())).collect();
     let lines =

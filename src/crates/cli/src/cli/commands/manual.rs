@@ -14,7 +14,7 @@ use clap_mangen::{
 };
 use std::path::Path;
 
-pub fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
+pub(crate) fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
     let mut root = command();
     root.build();
     let Some(dir) = dir else {

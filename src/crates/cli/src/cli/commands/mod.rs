@@ -1,7 +1,7 @@
 //! One module for each command or family of commands. Most have the name of their command.
 
 mod access;
-pub mod agent;
+pub(crate) mod agent;
 mod backup;
 mod bootstrap;
 mod cache;
@@ -25,12 +25,12 @@ mod logs;
 mod manual;
 mod notifications;
 mod pause;
-pub mod peers;
+pub(crate) mod peers;
 mod perf;
 mod policy;
 mod raw_api;
-pub mod routes;
-pub mod services;
+pub(crate) mod routes;
+pub(crate) mod services;
 mod sites;
 mod status;
 mod support;
@@ -47,7 +47,7 @@ use super::{
 };
 use agent::{boot_guard, check, install, running};
 
-pub async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
+pub(crate) async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> {
     let running: Boxed<'_, ()> = match command {
         Command::Up(args) => Box::pin(up::run(globals, args)),
         Command::Down => Box::pin(pause::down(globals)),

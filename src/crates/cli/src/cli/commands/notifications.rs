@@ -22,7 +22,7 @@ const WEBHOOK: Noun<Received<Webhook>> = Noun::of_response(&[
     Column::new("STATE", key!(Webhook.failure), |webhook, _, _| or_else(&webhook.failure, "ok")),
 ]);
 
-pub async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     // A restricted member refuses this request, so it never gets to see a new URL.
     let webhooks = list_of!(session.send(ApiRequest::get(PATH)).await?, WebhookList.webhooks);

@@ -13,7 +13,7 @@ use serde_json::json;
 
 const PATH: &str = "/v1/pause";
 
-pub async fn down(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn down(globals: &Globals) -> Result<(), CliError> {
     let session = open(globals).await?;
     session.refuse_unnamed_agent(globals, "down").await?;
     let pause: Received<Pause> = session.write(request(true, None)).await?;
@@ -34,7 +34,7 @@ pub async fn down(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Runs `arctic up --peer`, which only ends that host's pause.
-pub async fn resume_peer(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn resume_peer(globals: &Globals) -> Result<(), CliError> {
     let session = open(globals).await?;
     let pause: Received<Pause> = session.write(request(false, None)).await?;
     session
@@ -44,7 +44,7 @@ pub async fn resume_peer(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Ends the pause of the connected host, and returns whether there was one.
-pub async fn resume(session: &CliSession) -> Result<bool, CliError> {
+pub(crate) async fn resume(session: &CliSession) -> Result<bool, CliError> {
     let pause = get(session).await?;
     if pause.paused {
         let request = request(false, None).with_query(&[("wait", "applied".to_owned())]);
@@ -55,11 +55,11 @@ pub async fn resume(session: &CliSession) -> Result<bool, CliError> {
 }
 
 /// Returns what is paused on the connected host.
-pub async fn get(session: &CliSession) -> Result<Pause, CliError> {
+pub(crate) async fn get(session: &CliSession) -> Result<Pause, CliError> {
     session.send(ApiRequest::get(PATH)).await
 }
 
-pub async fn service(globals: &Globals, service: &str, is_paused: bool) -> Result<(), CliError> {
+pub(crate) async fn service(globals: &Globals, service: &str, is_paused: bool) -> Result<(), CliError> {
     let session = open(globals).await?;
     let id = session.service_id(service).await?;
     let Service { name, source_peer_id, .. } = session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?;

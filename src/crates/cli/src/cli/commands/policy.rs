@@ -19,7 +19,7 @@ use arctic_core::model::is_source_network;
 use serde_json::{Value, json};
 
 const PATH: &str = "/v1/policy";
-pub const CLUSTER_PATH: &str = "/v1/cluster/policy";
+pub(crate) const CLUSTER_PATH: &str = "/v1/cluster/policy";
 
 const RULE: Noun<Received<PolicyRule>> = Noun::of_response(&[
     Column::new("NUMBER", key!(PolicyRule.number), cell_plain),
@@ -37,7 +37,7 @@ fn marked(rule: &str, warnings: &[String]) -> String {
 }
 
 /// Returns the rules of a site's policy, with the warnings about them as comments.
-pub fn marked_rules(site: &Site) -> Option<Vec<String>> {
+pub(crate) fn marked_rules(site: &Site) -> Option<Vec<String>> {
     let notes = site.policy_notes.as_deref().unwrap_or_default();
     let warnings = |index: usize| notes.get(index).map_or(&[][..], |notes| &notes.warnings);
     let rules = site.policy.as_ref()?.iter().enumerate();
@@ -49,7 +49,7 @@ async fn of_cluster(session: &CliSession) -> Result<Policy, CliError> {
 }
 
 /// Adds the cluster's policy to `live`, with its rules as [`marked_rules`] gives them.
-pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
+pub(crate) async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
     let policy = of_cluster(session).await?;
     let text = |rule: &PolicyRule| marked(&rule.rule, &rule.warnings);
     live.policy = policy.enabled.then(|| policy.rules.iter().map(text).collect());
@@ -59,7 +59,7 @@ pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result
 }
 
 /// Returns a warning for each rule of another host that names a peer which is about to be removed.
-pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<String> {
+pub(crate) async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<String> {
     let sites = match session.send::<SiteList>(ApiRequest::get("/v1/sites")).await {
         Ok(listed) => listed.sites,
         Err(e) => return vec![format!("cannot check whether a policy names this peer: {}", e.text)],
@@ -84,7 +84,7 @@ pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<St
     warnings
 }
 
-pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliError> {
     let path = if command.is_cluster_wide() { CLUSTER_PATH } else { PATH };
     let needs_root = path == PATH && !matches!(command, PolicyCommand::List(_));
     let session = if needs_root { open_as_root(globals).await? } else { CliSession::open(globals).await? };
@@ -131,7 +131,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
 }
 
 /// Returns a request that replaces the policy only if it still has the version that was read.
-pub fn replacement(path: &str, rules: &Option<Vec<String>>, version: Option<u64>) -> ApiRequest {
+pub(crate) fn replacement(path: &str, rules: &Option<Vec<String>>, version: Option<u64>) -> ApiRequest {
     version.into_iter().fold(ApiRequest::put(path, &json!({ "rules": rules })), ApiRequest::if_match)
 }
 
@@ -220,7 +220,7 @@ async fn print(session: &CliSession, path: &str, policy: Received<Policy>) -> Re
     Ok(())
 }
 
-pub fn warn_of_rules(session: &CliSession, policy: &Policy) {
+pub(crate) fn warn_of_rules(session: &CliSession, policy: &Policy) {
     for rule in &policy.rules {
         for warning in &rule.warnings {
             session.log.warn(&format!("rule {}: {warning}", rule.number));

@@ -16,7 +16,7 @@ use std::path::Path;
 /// The paths that need no credential. Requesting them sends none, so they also work with an agent of another cluster.
 const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", IDENTITY_PATH];
 
-pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     let typed = args.method.to_ascii_uppercase();
     let method = [Method::GET, Method::POST, Method::PUT, Method::DELETE].into_iter().find(|m| *m == typed.as_str());
     let method =

@@ -21,7 +21,7 @@ use arctic_api_types::responses::{Service, ServiceList, key};
 use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
-pub const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
+pub(crate) const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
     Column::new("ID", key!(Service.id), cell_plain),
     Column::new("NAME", key!(Service.name), cell_plain),
     Column::new("SOURCE", key!(Service.source_peer_name), |s, _, _| or_else(&s.source_peer_name, &s.source_peer_id)),
@@ -82,7 +82,7 @@ fn cell_limit(service: &Received<Service>, _: &'static str, _: &View) -> String 
     }
 }
 
-pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), CliError> {
     match command {
         ServicesCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
         ServicesCommand::Get { service } => get(&CliSession::open(globals).await?, service).await,
@@ -198,7 +198,7 @@ async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Va
 /// Builds the settings for a request that creates or updates a service from the command-line flags. Source and target
 /// peers are not included. Settings without a flag are left out, so the agent uses the default or keeps the current
 /// value.
-pub fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
+pub(crate) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
     if let Some(name) = &args.name {
         check_name(name, check_service_name)?;
     }

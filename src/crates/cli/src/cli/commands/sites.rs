@@ -23,7 +23,7 @@ const OFFER: Noun<Received<Offer>> = Noun::of_response(&[
     Column::wide("PEER-ID", key!(Offer.peer_id), cell_plain),
 ]);
 
-pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
     let mut options = json!({});
     if let SitesCommand::Update(args) = command {
         options = given_options(json!({

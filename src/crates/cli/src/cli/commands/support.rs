@@ -90,7 +90,7 @@ struct Part {
     problem: String,
 }
 
-pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliError> {
     let SupportCommand::Bundle { file } = command;
     let (view, log) = output_of(globals)?;
     let now = UnixTime::from_secs(SystemClock::new().unix().as_secs());

@@ -81,7 +81,7 @@ struct Snapshot {
     problem: Option<String>,
 }
 
-pub async fn run(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
     if !screen::is_there() {
         let error = CliError::usage("arctic top needs a terminal");
         return Err(error.with_hint("use `arctic flows` to print the flows as a list"));

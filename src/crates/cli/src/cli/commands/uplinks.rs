@@ -40,7 +40,7 @@ const UPLINK: Noun<Received<Uplink>> = Noun::of_response(&[
     Column::wide("ADDRESSES", key!(Uplink.addresses), cell_plain),
 ]);
 
-pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let uplinks = list(&session).await?;
     let has = |name: &str| uplinks.iter().any(|uplink| uplink.name == name);

@@ -41,7 +41,7 @@ struct Answer {
     rows: Vec<Received<UsageRow>>,
 }
 
-pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
     let mut session = CliSession::open(globals).await?;
     let via = match &args.via {
         Some(peer) => Some(session.peer_id_for_write("peer", peer).await?),

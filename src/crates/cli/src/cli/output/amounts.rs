@@ -1,24 +1,24 @@
 //! Formats byte counts, rates and times for display.
 
 use arctic_api_types::responses::{Flow, Traffic};
-pub use arctic_core::model::{bytes_text, rate_text};
+pub(crate) use arctic_core::model::{bytes_text, rate_text};
 
-pub fn counted(number: usize, noun: &str) -> String {
+pub(crate) fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Returns the bytes that a flow has carried in both directions together.
-pub fn flow_bytes(flow: &Flow) -> u64 {
+pub(crate) fn flow_bytes(flow: &Flow) -> u64 {
     flow.bytes_to_target.saturating_add(flow.bytes_to_source)
 }
 
 /// Returns the rate of a flow in both directions together, in bits per second.
-pub fn flow_rate(flow: &Flow) -> u64 {
+pub(crate) fn flow_rate(flow: &Flow) -> u64 {
     flow.bps_to_target.saturating_add(flow.bps_to_source)
 }
 
 /// Summarizes the traffic of a service in one line.
-pub fn traffic_text(traffic: &Traffic) -> String {
+pub(crate) fn traffic_text(traffic: &Traffic) -> String {
     let direction = |bytes, bps| format!("{} at {}", bytes_text(bytes), rate_text(bps));
     let repaired = Some(traffic.repaired_total).filter(|n| *n > 0).map(|n| format!("; {n} lost datagrams recovered"));
     format!(
@@ -33,7 +33,7 @@ pub fn traffic_text(traffic: &Traffic) -> String {
 }
 
 /// Formats a time in milliseconds, or `none` if it was not measured.
-pub fn ms(time: Option<f64>) -> String {
+pub(crate) fn ms(time: Option<f64>) -> String {
     time.map_or_else(|| "none".to_owned(), |ms| format!("{ms:.1} ms"))
 }
 

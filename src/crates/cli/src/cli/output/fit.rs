@@ -5,12 +5,12 @@ const CELL_MIN: usize = 30;
 /// The words after which the rest of a line is a command. It is never wrapped, so that it can be copied.
 const BEFORE_COMMAND: [&str; 4] = ["Fix: ", "run: ", "with: ", "one: "];
 
-pub fn fit(text: &str, width: Option<usize>) -> String {
+pub(crate) fn fit(text: &str, width: Option<usize>) -> String {
     let Some(width) = width else { return text.to_owned() };
     text.split('\n').map(|line| fit_line(line, width)).collect::<Vec<_>>().join("\n")
 }
 
-pub fn fits(text: &str, width: Option<usize>) -> bool {
+pub(crate) fn fits(text: &str, width: Option<usize>) -> bool {
     width.is_none_or(|width| text.lines().all(|line| columns(line) <= width))
 }
 
@@ -38,7 +38,7 @@ fn wrap(line: &str, width: usize) -> String {
 }
 
 /// Appends `text` to `head`, and breaks it between words. The continuation lines begin after `indent` spaces.
-pub fn wrap_after(head: &str, text: &str, indent: usize, width: usize) -> String {
+pub(crate) fn wrap_after(head: &str, text: &str, indent: usize, width: usize) -> String {
     let mut out = head.to_owned();
     let mut column = columns(head);
     for word in text.split_inclusive(' ') {

@@ -18,14 +18,14 @@ enum Level {
 }
 
 #[derive(Clone, Copy)]
-pub struct Log {
+pub(crate) struct Log {
     level: Level,
     trace: bool,
     pub color: bool,
 }
 
 impl Log {
-    pub fn new(globals: &Globals, color_wanted: Option<bool>) -> Self {
+    pub(crate) fn new(globals: &Globals, color_wanted: Option<bool>) -> Self {
         let level = match globals {
             Globals { debug: true, .. } => Level::Debug,
             Globals { verbose: true, .. } => Level::Verbose,
@@ -35,31 +35,31 @@ impl Log {
         Self { level, trace: globals.trace, color: wants_color(globals, color_wanted) }
     }
     /// Prints a warning, even with `-q`.
-    pub fn warn(&self, text: &str) {
+    pub(crate) fn warn(&self, text: &str) {
         write_line(&fitted(&format!("Warning: {}", one_line_of(text, WARNING_MAX_CHARS))));
     }
     /// Prints each warning from an agent's response.
-    pub fn warn_all<'a>(&self, warnings: impl IntoIterator<Item = &'a String>) {
+    pub(crate) fn warn_all<'a>(&self, warnings: impl IntoIterator<Item = &'a String>) {
         warnings.into_iter().for_each(|warning| self.warn(warning));
     }
     /// Prints a hint or a progress message, unless `-q` is given.
-    pub fn hint(&self, text: &str) {
+    pub(crate) fn hint(&self, text: &str) {
         if self.level > Level::Quiet {
             write_line(&fitted(text));
         }
     }
-    pub fn verbose(&self, text: &str) {
+    pub(crate) fn verbose(&self, text: &str) {
         if self.level >= Level::Verbose {
             write_line(text);
         }
     }
-    pub fn debug(&self, text: &str) {
+    pub(crate) fn debug(&self, text: &str) {
         if self.level >= Level::Debug {
             write_line(&format!("debug: {text}"));
         }
     }
     /// Prints `--trace` output. `text` is called only if tracing is enabled.
-    pub fn trace(&self, text: impl FnOnce() -> String) {
+    pub(crate) fn trace(&self, text: impl FnOnce() -> String) {
         if self.trace {
             write_line(text().trim_end());
         }

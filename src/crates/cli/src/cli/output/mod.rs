@@ -2,11 +2,11 @@
 //!
 //! `amounts` formats bytes and rates, `fit` wraps lines, `screen` draws full-screen views, and `log` and `prompt` write to stderr.
 
-pub mod amounts;
-pub mod fit;
-pub mod log;
-pub mod prompt;
-pub mod screen;
+pub(crate) mod amounts;
+pub(crate) mod fit;
+pub(crate) mod log;
+pub(crate) mod prompt;
+pub(crate) mod screen;
 
 use super::{args::Format, client::Printable, errors::CliError};
 use arctic_core::model::{OrderBy, same_name};
@@ -20,10 +20,10 @@ use std::{cmp::Ordering, collections::BTreeSet};
 const SHORT_ID: usize = 12;
 
 /// A function that formats one table cell from the row's object, the column's key and the output options.
-pub type Cell<T> = fn(&T, &'static str, &View) -> String;
+pub(crate) type Cell<T> = fn(&T, &'static str, &View) -> String;
 
 /// Describes how one table column is derived from an API object.
-pub struct Column<T = Value> {
+pub(crate) struct Column<T = Value> {
     pub heading: &'static str,
     /// The field's JSON key, which `--columns`, `--sort-by` and `--filter` accept in addition to the heading.
     pub key: &'static str,
@@ -41,17 +41,17 @@ impl<T> Clone for Column<T> {
 impl<T> Copy for Column<T> {}
 
 impl<T> Column<T> {
-    pub const fn new(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
+    pub(crate) const fn new(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
         Self { heading, key, wide: false, cell }
     }
-    pub const fn wide(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
+    pub(crate) const fn wide(heading: &'static str, key: &'static str, cell: Cell<T>) -> Self {
         Self { heading, key, wide: true, cell }
     }
 }
 
 /// The JSON keys and table columns with which the CLI displays one kind of object, such as a peer. `T` is an API
 /// response type, or plain JSON for objects that the CLI builds itself.
-pub struct Noun<T: 'static = Value> {
+pub(crate) struct Noun<T: 'static = Value> {
     /// The JSON keys of an object that the CLI builds itself, in display order. A response has those of its type.
     pub keys: &'static [&'static str],
     pub columns: &'static [Column<T>],
@@ -59,7 +59,7 @@ pub struct Noun<T: 'static = Value> {
 
 impl<T: Printable> Noun<T> {
     /// Describes a response of the API, whose keys come from its type.
-    pub const fn of_response(columns: &'static [Column<T>]) -> Self {
+    pub(crate) const fn of_response(columns: &'static [Column<T>]) -> Self {
         Self { keys: &[], columns }
     }
 
@@ -70,11 +70,11 @@ impl<T: Printable> Noun<T> {
 }
 
 /// A display layout for any JSON object, which shows whatever keys the object has.
-pub const OBJECT: Noun = Noun { keys: &[], columns: &[] };
+pub(crate) const OBJECT: Noun = Noun { keys: &[], columns: &[] };
 
 /// The output options that the operator chose.
 #[derive(Clone)]
-pub struct View {
+pub(crate) struct View {
     pub format: Format,
     pub columns: Vec<String>,
     pub headers: bool,
@@ -88,13 +88,13 @@ pub struct View {
 
 impl View {
     /// Returns whether the format is machine-readable, in which case no other text may go to stdout.
-    pub fn is_structured(&self) -> bool {
+    pub(crate) fn is_structured(&self) -> bool {
         !matches!(self.format, Format::Table | Format::Wide)
     }
 }
 
 /// Renders a list in the chosen format, including the trailing newline.
-pub fn render_list<T: Printable>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
+pub(crate) fn render_list<T: Printable>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
     let keys = noun.all_keys();
     items.iter_mut().for_each(|item| fill_absent(item.json_mut(), &keys));
     let columns = choose_columns(noun, view)?;
@@ -121,7 +121,7 @@ pub fn render_list<T: Printable>(noun: &Noun<T>, mut items: Vec<T>, view: &View)
 }
 
 /// Renders one object in the chosen format. The table format has one line per key.
-pub fn render_one<T: Printable>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
+pub(crate) fn render_one<T: Printable>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
     let keys = noun.all_keys();
     fill_absent(item.json_mut(), &keys);
     match view.format {
@@ -136,7 +136,7 @@ pub fn render_one<T: Printable>(noun: &Noun<T>, mut item: T, view: &View) -> Res
 }
 
 /// Aligns arbitrary rows under `headings`, for tables that do not list one kind of object.
-pub fn lines(headings: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn lines(headings: &[&str], rows: &[Vec<String>]) -> String {
     let mut out = Table::new();
     out.load_style(presets::NOTHING);
     if !headings.is_empty() {
@@ -153,7 +153,7 @@ pub fn lines(headings: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Aligns one label and value per line.
-pub fn labelled<L: Into<String>>(rows: impl IntoIterator<Item = (L, String)>) -> String {
+pub(crate) fn labelled<L: Into<String>>(rows: impl IntoIterator<Item = (L, String)>) -> String {
     lines(&[], &rows.into_iter().map(|(label, value)| vec![label.into(), value]).collect::<Vec<_>>())
 }
 
@@ -329,7 +329,7 @@ fn compare(a: &Value, b: &Value) -> Ordering {
     }
 }
 
-pub fn pretty(value: &Value) -> String {
+pub(crate) fn pretty(value: &Value) -> String {
     format!("{value:#}\n")
 }
 
@@ -339,7 +339,7 @@ fn yaml(value: &Value) -> Result<String, CliError> {
 }
 
 /// Formats a value for scripts, as in CSV: strings have no quotes, and null is an empty string.
-pub fn plain(value: &Value) -> String {
+pub(crate) fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(s) => s.clone(),
@@ -351,17 +351,17 @@ pub fn plain(value: &Value) -> String {
 }
 
 /// Returns the object's value at the key given as `name`, or at the key given as `id` if the first is missing or empty.
-pub fn named(of: &Value, name: &str, id: &str) -> String {
+pub(crate) fn named(of: &Value, name: &str, id: &str) -> String {
     Some(plain(&of[name])).filter(|name| !name.is_empty()).unwrap_or_else(|| plain(&of[id]))
 }
 
 /// Returns the text of an optional field, or an empty string.
-pub fn or_empty(text: &Option<String>) -> &str {
+pub(crate) fn or_empty(text: &Option<String>) -> &str {
     text.as_deref().unwrap_or_default()
 }
 
 /// Returns `text`, or `fallback` if `text` is absent or empty.
-pub fn or_else(text: &Option<String>, fallback: &str) -> String {
+pub(crate) fn or_else(text: &Option<String>, fallback: &str) -> String {
     text.as_deref().filter(|text| !text.is_empty()).unwrap_or(fallback).to_owned()
 }
 
@@ -381,7 +381,7 @@ fn words(value: &Value) -> String {
 /// Replaces control characters, bidirectional overrides and zero-width characters with U+FFFD, so that text from other
 /// machines cannot control the terminal or imitate another name. Zero-width joiners are kept, because some writing
 /// systems and emoji need them.
-pub fn visible(text: &str) -> String {
+pub(crate) fn visible(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             '\u{200b}' | '\u{202a}'..='\u{202e}' | '\u{2060}' | '\u{2066}'..='\u{2069}' | '\u{feff}' => '\u{fffd}',
@@ -391,12 +391,12 @@ pub fn visible(text: &str) -> String {
         .collect()
 }
 
-pub fn cell_plain<T: Printable>(item: &T, key: &'static str, _: &View) -> String {
+pub(crate) fn cell_plain<T: Printable>(item: &T, key: &'static str, _: &View) -> String {
     words(&item.json()[key])
 }
 
 /// Formats a timestamp as an age on a terminal, and otherwise as the date that the API returned.
-pub fn cell_time<T: Printable>(item: &T, key: &'static str, view: &View) -> String {
+pub(crate) fn cell_time<T: Printable>(item: &T, key: &'static str, view: &View) -> String {
     let Some(text) = item.json()[key].as_str() else { return "never".to_owned() };
     let age = view
         .ages_from_ms
@@ -405,7 +405,7 @@ pub fn cell_time<T: Printable>(item: &T, key: &'static str, view: &View) -> Stri
     age.unwrap_or_else(|| text.to_owned())
 }
 
-pub fn age_text(seconds: u64) -> String {
+pub(crate) fn age_text(seconds: u64) -> String {
     match seconds {
         0 => "now".to_owned(),
         1..60 => format!("{seconds}s ago"),
@@ -416,13 +416,13 @@ pub fn age_text(seconds: u64) -> String {
 }
 
 /// The table that reports deleted objects.
-pub const DELETED: Noun = Noun {
+pub(crate) const DELETED: Noun = Noun {
     keys: &["id", "deleted"],
     columns: &[Column::new("ID", "id", cell_plain), Column::new("DELETED", "deleted", cell_plain)],
 };
 
 /// Builds the JSON result of a deletion, because the API's response has no body.
-pub fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
+pub(crate) fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
     json!({ "id": id, "deleted": deleted })
 }
 

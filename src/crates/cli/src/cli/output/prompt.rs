@@ -9,7 +9,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 
 /// Returns whether the operator has to confirm a change, which is not needed with `--yes` or `--dry-run`. If
 /// confirmation is needed but the CLI cannot prompt, fails with a usage error that names `--yes`.
-pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
+pub(crate) fn must_ask(globals: &Globals) -> Result<bool, CliError> {
     if globals.yes || globals.dry_run {
         return Ok(false);
     }
@@ -24,7 +24,7 @@ pub fn must_ask(globals: &Globals) -> Result<bool, CliError> {
 }
 
 /// Prompts on stderr, and returns an error unless the operator enters "y" or "yes".
-pub fn confirm(question: &str, removals: &[String]) -> Result<(), CliError> {
+pub(crate) fn confirm(question: &str, removals: &[String]) -> Result<(), CliError> {
     ask(&mut io::stdin().lock(), &mut io::stderr().lock(), question, removals)
 }
 

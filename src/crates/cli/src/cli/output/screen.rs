@@ -19,7 +19,7 @@ const KEYS_MAX: usize = 16;
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
 
-pub struct Screen {
+pub(crate) struct Screen {
     _before: SavedTerminal,
     keys: mpsc::Receiver<String>,
     interrupt: Signal,
@@ -30,7 +30,7 @@ pub struct Screen {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
+pub(crate) enum Input {
     Keys(String),
     Resized,
     /// A signal, such as SIGINT, has ended the full-screen command. The value is the exit code for that signal
@@ -39,12 +39,12 @@ pub enum Input {
 }
 
 /// Returns whether both stdin and stdout are terminals.
-pub fn is_there() -> bool {
+pub(crate) fn is_there() -> bool {
     isatty(stdin()) && isatty(stdout())
 }
 
 impl Screen {
-    pub fn take() -> io::Result<Self> {
+    pub(crate) fn take() -> io::Result<Self> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let (quit, hangup) = (signal(SignalKind::quit())?, signal(SignalKind::hangup())?);
         let resize = signal(SignalKind::window_change())?;
@@ -70,19 +70,19 @@ impl Screen {
     }
 
     /// Returns the terminal size as columns and rows.
-    pub fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> (usize, usize) {
         let size = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
         size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
     }
 
     /// Draws one line for each row of the screen. Each row is erased before it is written, because the cursor stays on
     /// the last character of a full-width line, and erasing afterwards would remove that character.
-    pub fn show(&self, lines: &[String]) -> io::Result<()> {
+    pub(crate) fn show(&self, lines: &[String]) -> io::Result<()> {
         let lines = lines.join(&format!("\r\n{CLEAR_LINE}"));
         write(&format!("{HOME}{CLEAR_LINE}{lines}"))
     }
 
-    pub async fn next(&mut self) -> io::Result<Input> {
+    pub(crate) async fn next(&mut self) -> io::Result<Input> {
         tokio::select! {
             biased;
             _ = self.interrupt.recv() => Ok(Input::Ended(130)),

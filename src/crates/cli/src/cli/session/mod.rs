@@ -42,7 +42,7 @@ const AGENT_HOST_MARKS: [&str; 3] = ["/etc/arctic", "/opt/tillered", "/etc/syste
 
 /// The options that apply to every API write request: `--dry-run` and `--wait`.
 #[derive(Clone, Copy, Default)]
-pub struct Writing {
+pub(crate) struct Writing {
     pub dry_run: bool,
     /// How long `--wait` waits for a service's source and target peers to apply a change, or `None` if the command does
     /// not wait.
@@ -61,7 +61,7 @@ impl Writing {
         Ok(Self { dry_run: globals.dry_run, wait: wait.filter(|_| !globals.dry_run) })
     }
 
-    pub fn apply_to(self, request: ApiRequest) -> ApiRequest {
+    pub(crate) fn apply_to(self, request: ApiRequest) -> ApiRequest {
         if self.dry_run {
             return request.with_query(&[("dry_run", "true".to_owned())]);
         }
@@ -76,7 +76,7 @@ impl Writing {
 
     /// Fails with exit code 7 if `--wait` is given and the API response says that some peers had not applied the change
     /// when the wait timed out.
-    pub fn check(self, response: &Value) -> Result<(), CliError> {
+    pub(crate) fn check(self, response: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
         let outcome: Applied = read("the write", response)?;
         if outcome.applied || response[key!(Applied.applied)].is_null() {
@@ -104,7 +104,7 @@ impl Writing {
     }
 }
 
-pub struct CliSession {
+pub(crate) struct CliSession {
     pub config: Config,
     pub config_path: Option<PathBuf>,
     /// The key of the config file's cluster entry whose credential this command uses.
@@ -118,7 +118,7 @@ pub struct CliSession {
 }
 
 impl CliSession {
-    pub fn open(globals: &Globals) -> Boxed<'_, CliSession> {
+    pub(crate) fn open(globals: &Globals) -> Boxed<'_, CliSession> {
         Box::pin(async move {
             let config_path = config::path_or_default(globals.config.as_ref()).ok();
             let read = config_path.as_deref().map(Config::read).transpose()?.flatten();
@@ -164,7 +164,7 @@ impl CliSession {
     }
 
     /// Creates a session for `bootstrap`, which uses no credential and does not need an existing config file.
-    pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
+    pub(crate) fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
         let (path, config) = Config::of(globals)?;
         let mut session = CliSession::prepare(globals, config, Some(path))?;
         session.client.use_agents(vec![agent], 1);
@@ -172,7 +172,7 @@ impl CliSession {
     }
 
     /// Creates a session whose agent is set later with [`CliSession::use_agents`].
-    pub fn without_agent(globals: &Globals) -> Result<CliSession, CliError> {
+    pub(crate) fn without_agent(globals: &Globals) -> Result<CliSession, CliError> {
         let config_path = config::path_or_default(globals.config.as_ref()).ok();
         let config = config_path.as_deref().map(Config::read).transpose()?.flatten().unwrap_or_default();
         let mut session = CliSession::prepare(globals, config, config_path)?;
@@ -184,7 +184,7 @@ impl CliSession {
 
     /// Sends all further requests to one agent, whose addresses are `agents`. A token that the operator passed stays in
     /// use. Otherwise the session uses the credential that the config file stores for `cluster`.
-    pub fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
+    pub(crate) fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
         self.cluster = cluster;
         let all = agents.len();
         self.client.use_agents(agents, all);
@@ -194,7 +194,7 @@ impl CliSession {
     }
 
     /// Reads the config file again and switches this command to the cluster with the key `cluster`.
-    pub fn reload(&mut self, cluster: String) -> Result<(), CliError> {
+    pub(crate) fn reload(&mut self, cluster: String) -> Result<(), CliError> {
         if let Some(config) = self.config_path.as_deref().map(Config::read).transpose()?.flatten() {
             self.client.trust.config = config.clone();
             self.config = config;
@@ -217,14 +217,14 @@ impl CliSession {
     }
 
     /// Completes a cluster's entry that does not say who issued its credential; see [`Trust::settle_issuer`].
-    pub async fn settle_issuer(&mut self, cluster: &str) {
+    pub(crate) async fn settle_issuer(&mut self, cluster: &str) {
         self.client.trust.settle_issuer(cluster, self.client.timeout, self.log).await;
         self.config = self.client.trust.config.clone();
     }
 
     /// Returns the id under which the connected agent may enter the config file's entry `cluster`. A restricted member
     /// could lie about its id, so `claimed` counts only if nothing else is known.
-    pub async fn confirmed_id(&self, cluster: &str, claimed: String) -> Result<String, CliError> {
+    pub(crate) async fn confirmed_id(&self, cluster: &str, claimed: String) -> Result<String, CliError> {
         let Some(agent) = self.client.agent() else { return Ok(claimed) };
         let confirmed = self.client.trust.id_in(cluster, agent, self.client.timeout, self.log).await?;
         Ok(confirmed.or(self.client.restricted_responder().map(|id| id.to_string())).unwrap_or(claimed))
@@ -232,7 +232,7 @@ impl CliSession {
 
     /// Fails if the responses come from a restricted member that did not issue the stored credential. Commands call
     /// this before they change the config file according to a response.
-    pub fn check_responder(&self) -> Result<(), CliError> {
+    pub(crate) fn check_responder(&self) -> Result<(), CliError> {
         match self.client.restricted_responder().zip(self.entry()) {
             Some((member, entry)) if entry.restricted_issuer() != Some(member) => {
                 let text = format!("{member} is a restricted member, whose responses cannot change your config file");
@@ -243,19 +243,22 @@ impl CliSession {
         }
     }
 
-    pub fn entry(&self) -> Option<&ClusterEntry> {
+    pub(crate) fn entry(&self) -> Option<&ClusterEntry> {
         self.cluster.as_ref().and_then(|key| self.config.clusters.get(key))
     }
 
     /// Sends an API request. If the CLI defaulted to a local agent and none is installed, the error says that no
     /// cluster is configured.
-    pub async fn send<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
+    pub(crate) async fn send<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
         self.client.json(request).await.map_err(|e| self.explain_guess(e))
     }
 
     /// Sends a request, and retries for a while if it is unauthorized, because a peer that has just joined may not know
     /// the credential yet.
-    pub async fn send_as_newcomer<T: ResponseBody>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
+    pub(crate) async fn send_as_newcomer<T: ResponseBody>(
+        &self,
+        request: impl Fn() -> ApiRequest,
+    ) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -270,7 +273,7 @@ impl CliSession {
     }
 
     /// Sends a write request with the `--dry-run` and `--wait` options applied.
-    pub async fn write<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
+    pub(crate) async fn write<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
         let response: Value = self.send(self.writing.apply_to(request)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
@@ -281,12 +284,12 @@ impl CliSession {
 
     /// Prints the notices in an API response about the side effects of a change on a host, such as enabling IP
     /// forwarding.
-    pub fn show_notices(&self, response: &Value) -> Result<(), CliError> {
+    pub(crate) fn show_notices(&self, response: &Value) -> Result<(), CliError> {
         self.log.warn_all(&read::<Notices>("the write", response)?.notices);
         Ok(())
     }
 
-    pub fn explain_guess(&self, error: CliError) -> CliError {
+    pub(crate) fn explain_guess(&self, error: CliError) -> CliError {
         let is_agent_host = AGENT_HOST_MARKS.iter().any(|mark| Path::new(mark).exists());
         if self.guessed && error.exit == Exit::Unreachable && error.code != FOREIGN_SERVER && !is_agent_host {
             return config::no_current_cluster().with_fact("tried", error.text);
@@ -294,31 +297,31 @@ impl CliSession {
         error
     }
 
-    pub async fn identity(&self) -> Result<Identity, CliError> {
+    pub(crate) async fn identity(&self) -> Result<Identity, CliError> {
         self.send(ApiRequest::identity()).await
     }
 
-    pub async fn peers(&self) -> Result<Vec<Peer>, CliError> {
+    pub(crate) async fn peers(&self) -> Result<Vec<Peer>, CliError> {
         Ok(self.send::<PeerList>(ApiRequest::get("/v1/peers")).await?.peers)
     }
 
-    pub async fn services(&self) -> Result<Vec<Service>, CliError> {
+    pub(crate) async fn services(&self) -> Result<Vec<Service>, CliError> {
         Ok(self.send::<ServiceList>(ApiRequest::get("/v1/services")).await?.services)
     }
 
-    pub async fn services_with_routes(&self) -> Result<Vec<Received<Service>>, CliError> {
+    pub(crate) async fn services_with_routes(&self) -> Result<Vec<Received<Service>>, CliError> {
         Ok(list_of!(self.send(ApiRequest::get("/v1/services").whole()).await?, ServiceList.services))
     }
 
     /// Returns the id of the peer that `argument` names. `kind` starts the error message, as in `target peer not
     /// found`.
-    pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
+    pub(crate) async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiRequest::get("/v1/peers"), kind, argument).await
     }
 
     /// Resolves a peer's name or id prefix to its id, for use in an API write request. The lookup never fails over to
     /// another agent, because the same name may mean a different peer there.
-    pub async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
+    pub(crate) async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
         self.peer_id_by(|| ApiRequest::get("/v1/peers").no_failover(), kind, argument).await
     }
 
@@ -330,7 +333,7 @@ impl CliSession {
     }
 
     /// Fetches an object from the API, or returns `None` if it does not exist.
-    pub async fn find<T: ResponseBody>(&self, path: String) -> Result<Option<T>, CliError> {
+    pub(crate) async fn find<T: ResponseBody>(&self, path: String) -> Result<Option<T>, CliError> {
         match self.send(ApiRequest::get(path)).await {
             Err(e) if e.code == "NOT_FOUND" => Ok(None),
             other => other.map(Some),
@@ -339,14 +342,14 @@ impl CliSession {
 
     /// Fetches a service that is about to be deleted. If it does not exist, returns a placeholder with only the id, so
     /// that the deletion reports the error.
-    pub async fn service_to_delete(&self, id: &str) -> Result<Service, CliError> {
+    pub(crate) async fn service_to_delete(&self, id: &str) -> Result<Service, CliError> {
         let found = self.find(format!("/v1/services/{id}")).await?;
         Ok(found.unwrap_or_else(|| Service { id: id.to_owned(), ..Service::default() }))
     }
 
     /// Returns the peer id and name of the agent that the operator selected. If the agent does not report its name, as
     /// when its license is suspended, the name comes from the config file.
-    pub async fn own_peer(&self) -> Result<Peer, CliError> {
+    pub(crate) async fn own_peer(&self) -> Result<Peer, CliError> {
         let Identity { peer_id: id, .. } = self.send(ApiRequest::identity().no_failover()).await?;
         let id = self.client.restricted_responder().map_or(id, |member| member.to_string());
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
@@ -360,7 +363,7 @@ impl CliSession {
 
     /// Keeps a command such as `remove-self` from removing the wrong agent from its cluster. Fails unless the agent was
     /// chosen with `--url` or `--peer`, runs on this host, or is its cluster's only agent in the config file.
-    pub async fn refuse_unnamed_agent(&self, globals: &Globals, command: &str) -> Result<(), CliError> {
+    pub(crate) async fn refuse_unnamed_agent(&self, globals: &Globals, command: &str) -> Result<(), CliError> {
         let is_named = given(&globals.url).is_some() || given(&globals.peer).is_some();
         let agent = self.client.agent().filter(|_| !is_named && self.client.lists_others());
         match agent {
@@ -374,7 +377,7 @@ impl CliSession {
         }
     }
 
-    pub async fn service_id(&self, argument: &str) -> Result<String, CliError> {
+    pub(crate) async fn service_id(&self, argument: &str) -> Result<String, CliError> {
         match names::as_id::<ServiceId>(argument) {
             Some(id) => Ok(id),
             None => names::pick("service", ServiceId::PREFIX, argument, &self.services().await?),
@@ -392,13 +395,18 @@ impl CliSession {
         id.parse::<PeerId>().map_err(|e| CliError::usage(e.to_string()))
     }
 
-    pub fn print_list<T: Printable>(&self, noun: &Noun<T>, items: Vec<T>, hint_if_empty: &str) -> Result<(), CliError> {
+    pub(crate) fn print_list<T: Printable>(
+        &self,
+        noun: &Noun<T>,
+        items: Vec<T>,
+        hint_if_empty: &str,
+    ) -> Result<(), CliError> {
         print_list(&self.view, self.log, noun, items, hint_if_empty)
     }
 
     /// Prints the next event, log line or flow of a `--follow` stream on its own line, even if `-o json` asks for a
     /// single document.
-    pub fn print_next<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
+    pub(crate) fn print_next<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&match self.view.format {
             Format::Json | Format::Jsonl => format!("{}\n", item.json()),
             _ => output::render_list(noun, vec![item], &View { headers: false, ..self.view.clone() })?,
@@ -406,14 +414,14 @@ impl CliSession {
         Ok(())
     }
 
-    pub fn print_one<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
+    pub(crate) fn print_one<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&output::render_one(noun, item, &self.view)?);
         Ok(())
     }
 
     /// Prints an object's name on stderr for the operator, because the line on stdout is for scripts and has only the
     /// id.
-    pub fn print_name(&self, object: &impl Named) {
+    pub(crate) fn print_name(&self, object: &impl Named) {
         let (id, name) = object.id_and_name();
         if !name.is_empty() && !self.view.is_structured() {
             self.log.hint(&format!("Name of {id}: {name}"));
@@ -421,19 +429,24 @@ impl CliSession {
     }
 
     /// Prints that an object was deleted. Fails if `--wait` timed out before the deletion was applied.
-    pub fn print_deleted(&self, what: &str, id: impl Display + Serialize, response: &Value) -> Result<(), CliError> {
+    pub(crate) fn print_deleted(
+        &self,
+        what: &str,
+        id: impl Display + Serialize,
+        response: &Value,
+    ) -> Result<(), CliError> {
         let verb = if self.writing.dry_run { "would be deleted" } else { "deleted" };
         self.print_result(&format!("{what} {id} {verb}"), output::deleted_if(&id, !self.writing.dry_run))?;
         self.writing.check(response)
     }
 
-    pub fn print_result(&self, text: &str, object: Value) -> Result<(), CliError> {
+    pub(crate) fn print_result(&self, text: &str, object: Value) -> Result<(), CliError> {
         print_result(&self.view, text, object)
     }
 }
 
 /// Prints a list. For an empty table, prints the headings on stdout and a hint on stderr.
-pub fn print_list<T: Printable>(
+pub(crate) fn print_list<T: Printable>(
     view: &View,
     log: Log,
     noun: &Noun<T>,
@@ -448,12 +461,12 @@ pub fn print_list<T: Printable>(
 }
 
 /// Prints a result like [`print_result`], for a command that has no session.
-pub fn say(globals: &Globals, text: &str, object: Value) -> Result<(), CliError> {
+pub(crate) fn say(globals: &Globals, text: &str, object: Value) -> Result<(), CliError> {
     print_result(&output_of(globals)?.0, text, object)
 }
 
 /// Prints `object` if a machine-readable format is selected, and otherwise `text` with a final newline.
-pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliError> {
+pub(crate) fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliError> {
     match view.is_structured() {
         true => print(&output::render_one(&output::OBJECT, object, view)?),
         false if text.ends_with('\n') => print(&fit(text, view.width)),
@@ -463,13 +476,13 @@ pub fn print_result(view: &View, text: &str, object: Value) -> Result<(), CliErr
 }
 
 /// Prints like [`print_result`], but never wraps the text, because it is a document such as YAML that somebody may copy.
-pub fn print_document(view: &View, text: &str, object: Value) -> Result<(), CliError> {
+pub(crate) fn print_document(view: &View, text: &str, object: Value) -> Result<(), CliError> {
     print_result(&View { width: None, ..view.clone() }, text, object)
 }
 
 /// Prints plain text, such as a completion script. The text is wrapped in a JSON object only if `-j` is given.
 /// `ARCTIC_OUTPUT` is ignored, because it must not change the script that a shell reads from `arctic completion`.
-pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
+pub(crate) fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
     if globals.json {
         print(&output::pretty(&json!({ "text": text })));
     } else {
@@ -479,7 +492,7 @@ pub fn print_text(globals: &Globals, text: &str) -> Result<(), CliError> {
 }
 
 /// Writes to stdout. If the pipe is closed, the process exits silently (cli.md §2).
-pub fn print(text: &str) {
+pub(crate) fn print(text: &str) {
     let mut out = io::stdout().lock();
     if let Err(e) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         let closed = e.kind() == io::ErrorKind::BrokenPipe;
@@ -491,16 +504,16 @@ pub fn print(text: &str) {
 }
 
 /// Returns the value of a flag or variable, treating an empty value as absent.
-pub fn given(value: &Option<String>) -> Option<&str> {
+pub(crate) fn given(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|v| !v.is_empty())
 }
 
-pub fn agent_address(url: &str) -> Result<Endpoint, CliError> {
+pub(crate) fn agent_address(url: &str) -> Result<Endpoint, CliError> {
     let wrong = |reason| CliError::usage(format!("invalid --url `{url}`")).with_fact("reason", reason);
     parse_typed_agent_url(url).map_err(|reason| wrong(reason).with_hint("use the form http://HOST:8080"))
 }
 
-pub fn credential_of(entry: &ClusterEntry) -> Auth {
+pub(crate) fn credential_of(entry: &ClusterEntry) -> Auth {
     if entry.client_id.is_empty() || entry.client_secret.is_empty() {
         return Auth::Nobody;
     }
@@ -522,7 +535,7 @@ fn operator_auth(globals: &Globals) -> Result<Option<Auth>, CliError> {
     Ok(token.map(Auth::Token))
 }
 
-pub fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
+pub(crate) fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
     let failed = |e: io::Error| {
         CliError::new(Exit::General, "INVALID_REQUEST", format!("cannot read {what}"))
             .with_fact(&file.display().to_string(), e.to_string())
@@ -531,7 +544,7 @@ pub fn secret_in(file: &Path, what: &str) -> Result<String, CliError> {
 }
 
 /// Returns the stdout options and the stderr log for a command that has no session.
-pub fn output_of(globals: &Globals) -> Result<(View, Log), CliError> {
+pub(crate) fn output_of(globals: &Globals) -> Result<(View, Log), CliError> {
     output_by(globals, &Preferences::default())
 }
 

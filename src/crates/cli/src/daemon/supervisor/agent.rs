@@ -21,7 +21,7 @@ use tokio::{
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Dropping an agent kills its process.
-pub struct Agent {
+pub(crate) struct Agent {
     process: Child,
     notifications: UnixDatagram,
     socket: PathBuf,
@@ -29,7 +29,7 @@ pub struct Agent {
     error: watch::Receiver<Option<String>>,
 }
 
-pub enum Heard {
+pub(crate) enum Heard {
     State,
     /// The agent has exited without an error.
     Exit,
@@ -37,7 +37,7 @@ pub enum Heard {
 
 impl Agent {
     /// Starts `agent run` with the settings that the file has now.
-    pub fn spawn(program: &Path, replaces: Option<&Agent>, socket: PathBuf, log: Log) -> io::Result<Self> {
+    pub(crate) fn spawn(program: &Path, replaces: Option<&Agent>, socket: PathBuf, log: Log) -> io::Result<Self> {
         let settings = SettingsFile::read();
         let settings = settings.map_err(|e| io::Error::other(format!("cannot read {}: {e}", settings_file::PATH)))?;
         let mut command = Command::new(program);
@@ -62,7 +62,7 @@ impl Agent {
     }
 
     /// Waits for a notification of sd_notify(3), and kills the process if it does not come in time.
-    pub async fn wait_for(&mut self, state: &str, within: Duration) -> io::Result<Heard> {
+    pub(crate) async fn wait_for(&mut self, state: &str, within: Duration) -> io::Result<Heard> {
         let notified = async {
             let mut message = [0; 64];
             loop {
@@ -83,23 +83,23 @@ impl Agent {
     }
 
     /// Discards the notifications of a draining agent, which would block on a full socket.
-    pub fn ignore_notifications(&self) {
+    pub(crate) fn ignore_notifications(&self) {
         while self.notifications.try_recv(&mut []).is_ok() {}
     }
 
-    pub fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         if let Some(pid) = self.process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             // A child that has not been waited for always exists.
             let _ = kill_process(pid, signal);
         }
     }
 
-    pub fn has_exited(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         !matches!(self.process.try_wait(), Ok(None))
     }
 
     /// Waits for the end of the process, and returns its error if it has failed.
-    pub async fn exited(&mut self) -> io::Result<()> {
+    pub(crate) async fn exited(&mut self) -> io::Result<()> {
         let status = self.process.wait().await?;
         drop(timeout(LOG_TIMEOUT, self.error.wait_for(|_| false)).await);
         let error = self.error.borrow().clone().unwrap_or_else(|| format!("the agent has exited ({status})"));

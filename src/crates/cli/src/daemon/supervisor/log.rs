@@ -13,13 +13,13 @@ const FACILITY_DAEMON: u8 = 3 << 3;
 const SEVERITY_ERROR: u8 = 3;
 
 #[derive(Clone, Copy)]
-pub struct Log {
+pub(crate) struct Log {
     pub to_syslog: bool,
 }
 
 impl Log {
     /// Forwards lines until `output` ends. `on_error` gets the message with which the agent gives up.
-    pub fn forward(self, pid: u32, output: impl Read, on_error: impl Fn(&str)) {
+    pub(crate) fn forward(self, pid: u32, output: impl Read, on_error: impl Fn(&str)) {
         for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
             let line = String::from_utf8_lossy(&line);
             line.strip_prefix("Error: ").inspect(|error| on_error(error));
@@ -37,7 +37,7 @@ impl Log {
     }
 
     /// Sends syslog a copy of an error that a command prints, because an init system may discard what is printed.
-    pub fn copy_error(self, error: &io::Error) {
+    pub(crate) fn copy_error(self, error: &io::Error) {
         if self.to_syslog {
             drop(send(SEVERITY_ERROR, std::process::id(), &error.to_string()));
         }

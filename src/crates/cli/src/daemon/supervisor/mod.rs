@@ -43,7 +43,7 @@ struct Supervisor {
 }
 
 /// Runs the agent until it exits or a signal asks for a stop.
-pub async fn run(to_syslog: bool) -> io::Result<()> {
+pub(crate) async fn run(to_syslog: bool) -> io::Result<()> {
     let log = Log { to_syslog };
     supervise(log).await.inspect_err(|e| log.copy_error(e))
 }
@@ -135,7 +135,7 @@ impl Supervisor {
 }
 
 /// Asks the supervisor for a reload and waits for its end. The inner error says why the new agent did not start.
-pub async fn reload() -> io::Result<Result<(), String>> {
+pub(crate) async fn reload() -> io::Result<Result<(), String>> {
     let mut response = String::new();
     UnixStream::connect(RELOAD_SOCKET).await?.read_to_string(&mut response).await?;
     Ok(match response.as_str() {
@@ -146,7 +146,7 @@ pub async fn reload() -> io::Result<Result<(), String>> {
 }
 
 /// Returns whether a supervisor has run on this host since it booted.
-pub fn is_in_use() -> bool {
+pub(crate) fn is_in_use() -> bool {
     Path::new(DIRECTORY).exists()
 }
 

@@ -18,36 +18,36 @@ use std::{
 /// A request that gets no response fails after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Identity {
+pub(crate) struct Identity {
     pub id: PeerId,
     pub key: SigningKey,
 }
 
 impl Identity {
-    pub fn numbered(n: u8) -> Self {
+    pub(crate) fn numbered(n: u8) -> Self {
         let mut rng = Rng::from_seed([n; 32]);
         let id = PeerId::mint(UnixTime::from_secs(1_700_000_000 + u64::from(n)), &mut rng);
         Self { id, key: SigningKey::from_seed(rng.bytes()) }
     }
 
-    pub fn local(&self) -> Local {
+    pub(crate) fn local(&self) -> Local {
         Local { peer_id: self.id, public_key: self.key.public() }
     }
 
-    pub fn record(&self, record_kind: &str, id: &str, version: u64, body: Value) -> Record {
+    pub(crate) fn record(&self, record_kind: &str, id: &str, version: u64, body: Value) -> Record {
         Record::sign(&self.key, self.id, record_kind, id, version, body).unwrap()
     }
 
-    pub fn service(&self, id: &str, version: u64) -> Record {
+    pub(crate) fn service(&self, id: &str, version: u64) -> Record {
         self.record(kind::SERVICE, id, version, json!({"name": id, "at": version}))
     }
 
-    pub fn tombstone(&self, record_kind: &str, id: &str, version: u64) -> Record {
+    pub(crate) fn tombstone(&self, record_kind: &str, id: &str, version: u64) -> Record {
         let key = RecordKey { kind: record_kind.into(), id: id.into(), owner: self.id };
         Record::sign_tombstone(&self.key, key, version).unwrap()
     }
 
-    pub fn peer_record(&self, version: u64) -> Record {
+    pub(crate) fn peer_record(&self, version: u64) -> Record {
         let body = PeerBody {
             name: format!("peer at {}", self.id),
             public_key: self.key.public(),
@@ -62,7 +62,7 @@ impl Identity {
         self.record(kind::PEER, &self.id.to_string(), version, serde_json::to_value(body).unwrap())
     }
 
-    pub fn revocation(&self, subject: &Identity, version: u64, reason: RevocationReason) -> Record {
+    pub(crate) fn revocation(&self, subject: &Identity, version: u64, reason: RevocationReason) -> Record {
         let body = RevocationBody {
             peer_id: Some(subject.id),
             public_key: Some(subject.key.public()),
@@ -74,7 +74,7 @@ impl Identity {
     }
 }
 
-pub fn facts() -> Facts {
+pub(crate) fn facts() -> Facts {
     Facts {
         instance: "0123456789abcdef0123456789abcdef".into(),
         starts: 1,
@@ -86,18 +86,18 @@ pub fn facts() -> Facts {
 }
 
 /// Creates a freshly started state machine that trusts `peers`.
-pub fn machine(who: &Identity, records: Vec<Record>, peers: &[&Identity]) -> Gossip {
+pub(crate) fn machine(who: &Identity, records: Vec<Record>, peers: &[&Identity]) -> Gossip {
     let trusted = keys(peers);
     Gossip::new(who.local(), facts(), records, &trusted, Rng::from_seed([9; 32]), Mono::default())
 }
 
-pub fn keys(peers: &[&Identity]) -> BTreeMap<PeerId, PublicKey> {
+pub(crate) fn keys(peers: &[&Identity]) -> BTreeMap<PeerId, PublicKey> {
     peers.iter().map(|p| (p.id, p.key.public())).collect()
 }
 
 /// The faults that the simulated network applies to requests.
 #[derive(Debug, Clone, Copy)]
-pub struct Faults {
+pub(crate) struct Faults {
     pub loss_percent: u64,
     pub latency_max_ms: u64,
     /// The percentage of requests that are delivered a second time after a delay.
@@ -105,7 +105,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    pub const NONE: Faults = Faults { loss_percent: 0, latency_max_ms: 40, repeat_percent: 0 };
+    pub(crate) const NONE: Faults = Faults { loss_percent: 0, latency_max_ms: 40, repeat_percent: 0 };
 }
 
 enum Arrival {
@@ -114,7 +114,7 @@ enum Arrival {
     Answer { from: usize, to: usize, answer: Result<Reply, RequestFailed> },
 }
 
-pub struct Node {
+pub(crate) struct Node {
     pub who: Identity,
     pub gossip: Gossip,
     /// The records that a simulated node has committed, as the real store would hold them.
@@ -128,14 +128,14 @@ pub struct Node {
 
 /// A copy of a node's disk.
 #[derive(Clone)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     store: BTreeMap<RecordKey, Record>,
     trusted: BTreeMap<PeerId, PublicKey>,
     version: u64,
     facts: Facts,
 }
 
-pub struct Network {
+pub(crate) struct Network {
     pub nodes: Vec<Node>,
     pub now: Mono,
     pub faults: Faults,
@@ -153,7 +153,7 @@ pub struct Network {
 
 impl Network {
     /// Creates `size` nodes that all trust each other, each with its own `peer` record.
-    pub fn new(size: u8, seed: u64, faults: Faults) -> Self {
+    pub(crate) fn new(size: u8, seed: u64, faults: Faults) -> Self {
         let mut seed_bytes = [0; 32];
         seed_bytes[..8].copy_from_slice(&seed.to_le_bytes());
         let mut rng = Rng::from_seed(seed_bytes);
@@ -202,7 +202,7 @@ impl Network {
     }
 
     /// Writes a service on a node, as its API would.
-    pub fn write(&mut self, node: usize, id: &str, deleted: bool) {
+    pub(crate) fn write(&mut self, node: usize, id: &str, deleted: bool) {
         let n = &mut self.nodes[node];
         n.version += 1;
         let record = if deleted { n.who.tombstone(kind::SERVICE, id, n.version) } else { n.who.service(id, n.version) };
@@ -210,7 +210,7 @@ impl Network {
     }
 
     /// Removes a peer on a node, as `peers delete` would.
-    pub fn revoke(&mut self, node: usize, subject: usize) {
+    pub(crate) fn revoke(&mut self, node: usize, subject: usize) {
         let subject = Identity::numbered(u8::try_from(subject).unwrap());
         let n = &mut self.nodes[node];
         n.version += 1;
@@ -219,7 +219,7 @@ impl Network {
     }
 
     /// Readmits a removed peer on a node, as `peers add` would, so that both trust each other again.
-    pub fn readmit(&mut self, node: usize, subject: usize) {
+    pub(crate) fn readmit(&mut self, node: usize, subject: usize) {
         let who = Identity::numbered(u8::try_from(subject).unwrap());
         let key = who.key.public();
         let body = ReadmissionBody {
@@ -234,7 +234,7 @@ impl Network {
 
     /// Simulates a handshake between two nodes. It does nothing if one of the nodes considers itself or the other node
     /// revoked.
-    pub fn meet(&mut self, a: usize, b: usize) {
+    pub(crate) fn meet(&mut self, a: usize, b: usize) {
         let is_clear = |n: &Self, at: usize, of: usize| {
             let of = &n.nodes[of].who;
             let revocations = &n.nodes[at].gossip.revocations;
@@ -248,13 +248,13 @@ impl Network {
         }
     }
 
-    pub fn trust(&mut self, node: usize, peer: usize) {
+    pub(crate) fn trust(&mut self, node: usize, peer: usize) {
         let (id, key) = (self.nodes[peer].who.id, self.nodes[peer].who.key.public());
         self.nodes[node].trusted.insert(id, key);
         self.trust_changed(node);
     }
 
-    pub fn untrust(&mut self, node: usize, peer: usize) {
+    pub(crate) fn untrust(&mut self, node: usize, peer: usize) {
         let id = self.nodes[peer].who.id;
         self.nodes[node].trusted.remove(&id);
         self.trust_changed(node);
@@ -267,7 +267,7 @@ impl Network {
     }
 
     /// Writes a record that the node owns, with the next version. A null body writes a tombstone.
-    pub fn put_own(&mut self, node: usize, record_kind: &str, id: &str, body: Value) {
+    pub(crate) fn put_own(&mut self, node: usize, record_kind: &str, id: &str, body: Value) {
         let n = &mut self.nodes[node];
         n.version += 1;
         let record = match body {
@@ -277,7 +277,7 @@ impl Network {
         self.commit_local(node, record);
     }
 
-    pub fn commit_local(&mut self, node: usize, record: Record) {
+    pub(crate) fn commit_local(&mut self, node: usize, record: Record) {
         let n = &mut self.nodes[node];
         n.store.insert(record.key.clone(), record.clone());
         n.gossip.handle_local_change(&[record], self.now);
@@ -285,7 +285,7 @@ impl Network {
     }
 
     /// Restarts a node from the contents of its store.
-    pub fn restart(&mut self, node: usize) {
+    pub(crate) fn restart(&mut self, node: usize) {
         let seed = self.rng.bytes();
         let n = &mut self.nodes[node];
         n.facts.starts += 1;
@@ -297,7 +297,7 @@ impl Network {
     }
 
     /// Simulates a node that lost its database, was bootstrapped again and repeated its handshakes.
-    pub fn wipe(&mut self, node: usize) {
+    pub(crate) fn wipe(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         let own = n.who.peer_record(1);
         n.store = BTreeMap::from([(own.key.clone(), own)]);
@@ -306,19 +306,19 @@ impl Network {
         self.restart(node);
     }
 
-    pub fn snapshot(&self, node: usize) -> Snapshot {
+    pub(crate) fn snapshot(&self, node: usize) -> Snapshot {
         let n = &self.nodes[node];
         Snapshot { store: n.store.clone(), trusted: n.trusted.clone(), version: n.version, facts: n.facts.clone() }
     }
 
-    pub fn restore(&mut self, node: usize, old: Snapshot) {
+    pub(crate) fn restore(&mut self, node: usize, old: Snapshot) {
         let n = &mut self.nodes[node];
         (n.store, n.trusted, n.version, n.facts) = (old.store, old.trusted, old.version, old.facts);
         self.restart(node);
     }
 
     /// Cuts or restores all connectivity between one node and the others.
-    pub fn isolate(&mut self, node: usize, cut: bool) {
+    pub(crate) fn isolate(&mut self, node: usize, cut: bool) {
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             for pair in [(node, other), (other, node)] {
                 if cut {
@@ -331,16 +331,16 @@ impl Network {
     }
 
     /// Advances the clock without running any node.
-    pub fn sleep(&mut self, duration: Duration) {
+    pub(crate) fn sleep(&mut self, duration: Duration) {
         self.now = self.now + duration;
     }
 
-    pub fn run_for(&mut self, duration: Duration) {
+    pub(crate) fn run_for(&mut self, duration: Duration) {
         self.run_until(self.now + duration, |_| false);
     }
 
     /// Runs until `done` is true or the time is `end`, and returns whether `done` became true.
-    pub fn run_until(&mut self, end: Mono, done: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn run_until(&mut self, end: Mono, done: impl Fn(&Self) -> bool) -> bool {
         loop {
             if done(self) {
                 return true;
@@ -419,7 +419,7 @@ impl Network {
         }
     }
 
-    pub fn flush_all(&mut self) {
+    pub(crate) fn flush_all(&mut self) {
         (0..self.nodes.len()).for_each(|node| self.flush(node));
     }
 
@@ -486,20 +486,20 @@ impl Network {
         self.queue.insert((self.now + delay, self.sequence), arrival);
     }
 
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.rng.below(bound)
     }
 
-    pub fn digests(&self) -> Vec<Digests> {
+    pub(crate) fn digests(&self) -> Vec<Digests> {
         self.nodes.iter().map(|n| n.gossip.digests()).collect()
     }
 
-    pub fn is_equal(&self) -> bool {
+    pub(crate) fn is_equal(&self) -> bool {
         self.digests().windows(2).all(|pair| pair[0] == pair[1])
     }
 
     /// Asserts that each node's index matches its store, and that a restart from the store gives the same digests.
-    pub fn assert_stores_match(&self) {
+    pub(crate) fn assert_stores_match(&self) {
         for n in &self.nodes {
             assert_eq!(
                 Revocations::of(n.store.values()),

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// The limit on remembered invitations, not counting valid multi-use or long-lived ones. Beyond it, the oldest is dropped.
-pub const INVITATIONS_MAX: usize = 64;
+pub(crate) const INVITATIONS_MAX: usize = 64;
 
 /// The cluster id, signing key and license of the agent that created an invitation.
 pub struct Inviter<'a> {

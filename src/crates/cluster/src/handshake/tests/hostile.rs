@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use std::{cell::RefCell, rc::Rc};
 
 /// Runs a handshake from agent 0 to agent 1 until the `finish` request has been built, without delivering that request.
-pub fn exchange(world: &mut World) -> (Init, InitResponse, Finish, Initiator) {
+pub(crate) fn exchange(world: &mut World) -> (Init, InitResponse, Finish, Initiator) {
     let mut machine = Initiator::new(world.target(1), world.now);
     let mut init = None;
     let response = Rc::new(RefCell::new(None));
@@ -36,13 +36,13 @@ fn init_reason(world: &mut World, init: &Init) -> Result<InitResponse, Reason> {
     world.serve_init(0, 1, &serde_json::to_vec(init).unwrap()).map_err(|r| r.reason)
 }
 
-pub fn finish_reason(world: &mut World, finish: &Finish) -> Result<FinishResponse, Reason> {
+pub(crate) fn finish_reason(world: &mut World, finish: &Finish) -> Result<FinishResponse, Reason> {
     world.serve_finish(1, &serde_json::to_vec(finish).unwrap()).map_err(|r| r.reason)
 }
 
 /// Changes one field of a message in place. `how` selects the kind of change. Returns false if the value stayed the
 /// same.
-pub fn mutate(value: &mut Value, how: u32) -> bool {
+pub(crate) fn mutate(value: &mut Value, how: u32) -> bool {
     let before = value.clone();
     match &mut *value {
         Value::Number(n) => *value = json!(n.as_u64().unwrap_or(0) + u64::from(how) + 1),

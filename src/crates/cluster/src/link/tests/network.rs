@@ -11,12 +11,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often TCP retransmits a SYN or a segment in this model.
 const RETRANSMIT: Duration = Duration::from_secs(1);
-pub const SOURCE: usize = 0;
-pub const TARGET: usize = 1;
+pub(crate) const SOURCE: usize = 0;
+pub(crate) const TARGET: usize = 1;
 
 /// What a host's NAT or firewall does with a connection from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inbound {
+pub(crate) enum Inbound {
     Accept,
     Refuse,
     Drop,
@@ -53,7 +53,7 @@ struct Wire {
     is_forgotten: bool,
 }
 
-pub struct Network {
+pub(crate) struct Network {
     pub now: Mono,
     pub links: [Link; 2],
     pub round_trip: Duration,
@@ -72,16 +72,16 @@ pub struct Network {
     waits_for_heartbeat: [bool; 2],
 }
 
-pub fn endpoint(host: usize) -> Endpoint {
+pub(crate) fn endpoint(host: usize) -> Endpoint {
     Endpoint::new(&format!("192.0.2.{}", host + 1), 8080).unwrap()
 }
 
-pub fn relay(number: usize) -> PeerId {
+pub(crate) fn relay(number: usize) -> PeerId {
     PeerId::from_bytes([number as u8; 16])
 }
 
 impl Network {
-    pub fn new(round_trip: Duration, inbound: [Inbound; 2], relays: usize) -> Self {
+    pub(crate) fn new(round_trip: Duration, inbound: [Inbound; 2], relays: usize) -> Self {
         let now = Mono::from_ms(0);
         let mut network = Self {
             now,
@@ -108,7 +108,7 @@ impl Network {
     }
 
     /// Replaces a host's agent. After a power cut the other host is not told that its connections are gone.
-    pub fn restart(&mut self, host: usize, is_power_cut: bool) {
+    pub(crate) fn restart(&mut self, host: usize, is_power_cut: bool) {
         for wire in 0..self.wires.len() {
             if self.wires[wire].ends[host].take().is_some() && !is_power_cut {
                 self.send(wire, host, Message::Close);
@@ -125,12 +125,12 @@ impl Network {
     }
 
     /// Makes the network forget the connections that `is_hit` selects, as a NAT does when its address changes.
-    pub fn forget(&mut self, is_hit: impl Fn(&ChannelPath) -> bool) {
+    pub(crate) fn forget(&mut self, is_hit: impl Fn(&ChannelPath) -> bool) {
         self.wires.iter_mut().filter(|wire| is_hit(&wire.path)).for_each(|wire| wire.is_forgotten = true);
     }
 
     /// Puts the session between the hosts into a state, and tells both links.
-    pub fn set_session(&mut self, session: SessionState, is_bonded: bool) {
+    pub(crate) fn set_session(&mut self, session: SessionState, is_bonded: bool) {
         self.blocks_session = matches!(session, SessionState::Silent(_));
         self.links.iter_mut().for_each(|link| link.set_session(session, is_bonded, self.now));
     }
@@ -143,19 +143,19 @@ impl Network {
     }
 
     /// Returns whether any new connection between the hosts would succeed.
-    pub fn has_path(&self) -> bool {
+    pub(crate) fn has_path(&self) -> bool {
         !self.is_cut && (self.inbound.contains(&Inbound::Accept) || self.relays.contains(&true))
     }
 
     /// Returns whether the channel that a host has chosen really reaches the other host.
-    pub fn works(&self, host: usize) -> bool {
+    pub(crate) fn works(&self, host: usize) -> bool {
         let chosen = self.links[host].for_requests().map(|(id, _)| id);
         let wire = self.wires.iter().find(|wire| chosen.is_some() && wire.ends[host] == chosen);
         wire.is_some_and(|wire| wire.ends[1 - host].is_some() && !wire.is_forgotten && self.carries(&wire.path))
     }
 
     /// Runs until `is_done`, for at most `limit`. Returns whether it is done.
-    pub fn run_until(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn run_until(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + limit;
         loop {
             [SOURCE, TARGET].into_iter().for_each(|host| self.act(host));
@@ -174,7 +174,7 @@ impl Network {
         }
     }
 
-    pub fn run(&mut self, time: Duration) {
+    pub(crate) fn run(&mut self, time: Duration) {
         self.run_until(time, |_| false);
     }
 

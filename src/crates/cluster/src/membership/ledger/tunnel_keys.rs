@@ -28,13 +28,13 @@ struct ProvenBody {
 }
 
 /// Writes this agent's `peer` record.
-pub fn publish_peer<L: Ledger>(ledger: &L, author: &Author, body: PeerBody) -> Result<(), L::Error> {
+pub(crate) fn publish_peer<L: Ledger>(ledger: &L, author: &Author, body: PeerBody) -> Result<(), L::Error> {
     let flags = CONSTANT_FLAGS.map(|flag| (flag, true)).into();
     let proven = ProvenBody { body, x25519_proof: author.key.x25519_proof(), flags };
     ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &proven).map(drop)
 }
 
-pub fn has_proof<L: LedgerView + ?Sized>(ledger: &L, peer: &PeerRow) -> Result<bool, L::Error> {
+pub(crate) fn has_proof<L: LedgerView + ?Sized>(ledger: &L, peer: &PeerRow) -> Result<bool, L::Error> {
     let proven = ledger.record(&peer.record_key())?.and_then(|record| record.body_as::<ProvenBody>().ok());
     Ok(proven.is_some_and(|proven| proven.body.x25519_key.is_held_by(&peer.public_key, &proven.x25519_proof)))
 }
@@ -46,7 +46,7 @@ fn placeholder(peer: PeerId) -> X25519Public {
 
 /// Resolves X25519 keys that several `peers` publish: the peer with a proof keeps the key, and the others get a placeholder.
 /// Unless exactly one has a proof, nobody keeps the key, because one peer's traffic must not be mistaken for another's.
-pub fn settle<L: LedgerView + ?Sized>(ledger: &L, peers: &mut [PeerRow]) -> Result<(), L::Error> {
+pub(crate) fn settle<L: LedgerView + ?Sized>(ledger: &L, peers: &mut [PeerRow]) -> Result<(), L::Error> {
     let mut claims: Vec<_> =
         peers.iter().enumerate().filter_map(|(at, peer)| Some((peer.body.as_ref()?.x25519_key, at))).collect();
     claims.sort_unstable();

@@ -11,7 +11,7 @@ use std::{
 };
 
 #[derive(Debug, Clone, Default)]
-pub struct MemoryLedger {
+pub(crate) struct MemoryLedger {
     state: RefCell<State>,
 }
 

@@ -16,7 +16,7 @@ const NONCE_DOMAIN: &[u8] = b"arctic/signature-proof/nonce/v1";
 super::base64_bytes!(
     /// `R`, the first half of an Ed25519 signature. It can be revealed, because the signature cannot be rebuilt without
     /// the second half.
-    Commitment, HALF);
+    pub(crate) Commitment, HALF);
 
 /// A proof that the sender knows an Ed25519 signature, which does not reveal that signature. The proof is valid for one
 /// challenge only.

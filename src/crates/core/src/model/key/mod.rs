@@ -22,20 +22,20 @@ pub enum KeyError {
 }
 
 /// Decodes base64 text that must contain exactly `N` bytes.
-pub fn fixed_base64<const N: usize>(s: &str) -> Result<[u8; N], KeyError> {
+pub(crate) fn fixed_base64<const N: usize>(s: &str) -> Result<[u8; N], KeyError> {
     let bytes = BASE64.decode(s).ok().and_then(|bytes| bytes.try_into().ok());
     bytes.ok_or(KeyError::Encoding { expected: N })
 }
 
 /// Defines a fixed-length byte array whose text and JSON form is base64.
 macro_rules! base64_bytes {
-    ($(#[$doc:meta])* $name:ident, $length:expr) => {
+    ($(#[$doc:meta])* $vis:vis $name:ident, $length:expr) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(pub [u8; $length]);
+        $vis struct $name(pub [u8; $length]);
 
         impl $name {
-            pub fn as_bytes(&self) -> &[u8; $length] {
+            $vis fn as_bytes(&self) -> &[u8; $length] {
                 &self.0
             }
         }
@@ -137,10 +137,10 @@ as_text!(PublicKey);
 
 base64_bytes!(
     /// An Ed25519 signature.
-    Signature, SIGNATURE_BYTES);
+    pub Signature, SIGNATURE_BYTES);
 base64_bytes!(
     /// An X25519 public key, as used for tunnels and for the ephemeral keys of a handshake.
-    X25519Public, 32);
+    pub X25519Public, 32);
 
 /// An Ed25519 private key, from which the public key is derived. It implements neither `Debug` nor `Serialize`, and is
 /// zeroed on drop.

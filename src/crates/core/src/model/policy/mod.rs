@@ -65,7 +65,7 @@ pub struct PolicyError {
 }
 
 /// Finds the peer that a word of a rule names, or says why it cannot.
-pub type FindPeer<'a> = &'a dyn Fn(&str) -> Result<(PeerId, PolicyPeer), String>;
+pub(crate) type FindPeer<'a> = &'a dyn Fn(&str) -> Result<(PeerId, PolicyPeer), String>;
 
 impl Policy {
     /// Checks traffic from the peer that has this id and key.

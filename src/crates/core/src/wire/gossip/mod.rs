@@ -29,7 +29,7 @@ pub const ASKED_MAX_BRANCHES: usize = 64;
 /// The maximum number of record ranges (subsets of a registry, selected by hash prefix) in one response of a gossip
 /// comparison. One range takes at most 0.4 KiB of JSON, so the response stays within the size limit of a gossip
 /// message.
-pub const ANSWER_MAX_PARTS: usize = 4096;
+pub(crate) const ANSWER_MAX_PARTS: usize = 4096;
 /// The total size of records, in bytes, at which a sender stops adding records to a gossip message. The last record may
 /// take the message beyond this size.
 pub const RECORDS_MAX_BYTES: usize = 1024 * 1024;

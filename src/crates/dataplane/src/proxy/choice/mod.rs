@@ -38,7 +38,7 @@ struct Target {
 }
 
 impl Chooser {
-    pub fn new(forwarding: Snapshots, sessions: Arc<Sessions>) -> Self {
+    pub(crate) fn new(forwarding: Snapshots, sessions: Arc<Sessions>) -> Self {
         Self { forwarding, sessions, targets: Mutex::default() }
     }
 
@@ -78,7 +78,7 @@ impl Chooser {
     }
 
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
-    pub fn choice(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
+    pub(crate) fn choice(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
         let reason = self.select(peer)?.for_class(class);
         Some(Choice {
             transport: reason.transport(),
@@ -91,7 +91,7 @@ impl Chooser {
     /// Returns the bytes that each transport has delivered in one direction. Returns `None` while the transports must not be
     /// compared, because UDP does not work or is trying another port, or because test data over TCP would harm a call or others
     /// on the line.
-    pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
+    pub(crate) fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
         let is_shared = self.sessions.keeps_queue_short(peer) || self.sessions.gives_way(peer);
         let is_comparable = !is_shared && !self.sessions.is_trying_ports(peer);
         let udp = self.sessions.health(peer).filter(|udp| !udp.is_blocked && is_comparable)?;
@@ -103,7 +103,7 @@ impl Chooser {
         Some(Delivered { kcp, tcp, round_trip: udp.round_trip })
     }
 
-    pub fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>) {
+    pub(crate) fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>) {
         lock(&self.targets).entry(peer).or_default().selector.throttle = throttle;
     }
 
@@ -113,7 +113,7 @@ impl Chooser {
     }
 
     /// Forgets the peers that are no longer trusted.
-    pub fn prune(&self, forwarding: &Forwarding) {
+    pub(crate) fn prune(&self, forwarding: &Forwarding) {
         lock(&self.targets).retain(|peer, _| forwarding.peers.contains_key(peer));
     }
 

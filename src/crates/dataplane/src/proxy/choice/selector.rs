@@ -27,7 +27,7 @@ pub(super) enum Reason {
 
 impl Reason {
     /// Makes flows of a class other than `Normal` use `kcp` despite a low RTT or a busy processor. Other reasons stand.
-    pub fn for_class(self, class: TrafficClass) -> Self {
+    pub(crate) fn for_class(self, class: TrafficClass) -> Self {
         if matches!(self, Self::Near(_) | Self::Processor) && class != TrafficClass::Normal {
             Self::Class(class)
         } else {
@@ -35,7 +35,7 @@ impl Reason {
         }
     }
 
-    pub fn transport(self) -> Transport {
+    pub(crate) fn transport(self) -> Transport {
         if matches!(
             self,
             Self::Far(_) | Self::OnDemand | Self::BypassesRelay | Self::NoTcp | Self::Bonded | Self::Class(_)
@@ -74,7 +74,7 @@ pub(super) struct Selector {
 
 impl Selector {
     /// Decides for a new flow. `udp` is `None` if there is no session with the target peer.
-    pub fn select(&mut self, udp: Option<UdpHealth>) -> Reason {
+    pub(crate) fn select(&mut self, udp: Option<UdpHealth>) -> Reason {
         let Some(UdpHealth { round_trip, is_silent, is_blocked, bypasses_relay, lacks_tcp, is_bonded, .. }) = udp
         else {
             return Reason::NoSession;

@@ -29,11 +29,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 pub(super) struct Backoff(Duration);
 
 impl Backoff {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(BACKOFF_MIN)
     }
 
-    pub fn pause(&mut self) -> Duration {
+    pub(crate) fn pause(&mut self) -> Duration {
         let pause = self.0;
         self.0 = (2 * pause).min(BACKOFF_MAX);
         pause
@@ -54,21 +54,21 @@ pub(super) struct Discard {
 }
 
 impl Discard {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { bytes: 0, position: (0, 0), since: now }
     }
 
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.bytes < DISCARD_MAX_BYTES
     }
 
-    pub fn count(&mut self, bytes: usize) {
+    pub(crate) fn count(&mut self, bytes: usize) {
         self.bytes += bytes;
     }
 
     /// Reads and discards data from the local client or server, up to `DISCARD_MAX_BYTES`. Returns `Ready` when that
     /// application has stopped sending.
-    pub fn poll_edge(&mut self, cx: &mut Context<'_>, edge: &impl Edge) -> Poll<()> {
+    pub(crate) fn poll_edge(&mut self, cx: &mut Context<'_>, edge: &impl Edge) -> Poll<()> {
         with_plain(|plain| {
             while self.has_room() {
                 match std::task::ready!(edge.poll_receive(cx, &mut plain[..READ_BYTES])) {
@@ -82,7 +82,7 @@ impl Discard {
 
     /// Records the progress of delivery, and returns whether the application is blocked in a write and must be reset. `written`
     /// and `undelivered` are the byte counts of the socket to the application. A change in either restarts the timeout.
-    pub fn is_writer_blocked(&mut self, now: Instant, written: u64, undelivered: usize) -> bool {
+    pub(crate) fn is_writer_blocked(&mut self, now: Instant, written: u64, undelivered: usize) -> bool {
         if self.position != (written, undelivered) {
             *self = Self { bytes: 0, position: (written, undelivered), since: now };
         }
@@ -102,17 +102,17 @@ pub(super) struct Linger<E> {
 }
 
 impl<E: Edge> Linger<E> {
-    pub fn new(now: Instant, edge: Arc<E>, delivery: Delivery, share: Share) -> Self {
+    pub(crate) fn new(now: Instant, edge: Arc<E>, delivery: Delivery, share: Share) -> Self {
         Self { edge, delivery, share, discard: Discard::new(now), backoff: Backoff::new(), next_check: now }
     }
 
-    pub fn next_check(&self) -> Instant {
+    pub(crate) fn next_check(&self) -> Instant {
         self.next_check
     }
 
     /// Returns `Ready` when the socket to the client or server may be dropped: all data is delivered, or that
     /// application is blocked in a write.
-    pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<()> {
         if now >= self.next_check {
             let undelivered = self.edge.undelivered_bytes();
             if undelivered == 0 || self.discard.is_writer_blocked(now, 0, undelivered) {

@@ -74,7 +74,7 @@ pub(crate) struct Copier {
 }
 
 impl Copier {
-    pub fn new(
+    pub(crate) fn new(
         budget: Arc<Budget>,
         counters: Arc<Counters>,
         findings: Findings,

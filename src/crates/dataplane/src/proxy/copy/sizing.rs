@@ -107,11 +107,11 @@ pub(super) struct Sizing {
 }
 
 impl Sizing {
-    pub fn to_edge(share: Share) -> Self {
+    pub(crate) fn to_edge(share: Share) -> Self {
         Self::new(share, WAN_BUFFER_BYTES, UNPROVEN_TO_EDGE_BYTES)
     }
 
-    pub fn to_carrier(share: Share) -> Self {
+    pub(crate) fn to_carrier(share: Share) -> Self {
         Self {
             is_unproven_edge: true,
             reads_edge: true,
@@ -121,7 +121,7 @@ impl Sizing {
 
     /// Sets whether the socket being read is a client's connection. A client's measured RTT may include the delay of
     /// its SYN-ACK, so it is not used to size the first receive window.
-    pub fn with_client(self, is_client: bool) -> Self {
+    pub(crate) fn with_client(self, is_client: bool) -> Self {
         Self { has_inflated_rtt: is_client, ..self }
     }
 
@@ -141,19 +141,19 @@ impl Sizing {
         }
     }
 
-    pub fn window(&self) -> usize {
+    pub(crate) fn window(&self) -> usize {
         self.sizes.window
     }
 
     /// Returns the maximum size in bytes of one read in this direction of a flow. Any bytes that the outgoing socket
     /// does not accept stay in the agent's memory.
-    pub fn read_max(&self) -> usize {
+    pub(crate) fn read_max(&self) -> usize {
         self.sizes.unsent.min(READ_BYTES)
     }
 
     /// Counts bytes that were read in one direction of a flow. Returns whether it is time to recompute the buffer sizes
     /// with [`Sizing::resize`].
-    pub fn count(&mut self, now: Instant, bytes: usize) -> bool {
+    pub(crate) fn count(&mut self, now: Instant, bytes: usize) -> bool {
         self.moved += bytes as u64;
         match &self.sample {
             None => self.moved >= TRANSFER_BYTES,
@@ -162,7 +162,7 @@ impl Sizing {
     }
 
     /// Recomputes the buffer sizes for one direction of a flow, and returns them if they have to be applied to the sockets.
-    pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
+    pub(crate) fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
         let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
             .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
         let delivered = self.moved.saturating_sub((observed.undelivered + observed.just_read) as u64);
@@ -240,18 +240,18 @@ impl Sizing {
     }
 
     /// Returns the memory that a flow's buffers take if the socket to which it writes does not keep up.
-    pub fn full_bytes(&self) -> usize {
+    pub(crate) fn full_bytes(&self) -> usize {
         2 * self.sizes.window + self.queue_bytes() + self.read_max()
     }
 
     /// Returns the part of [`Self::full_bytes`] that the outgoing socket can queue before a write blocks.
-    pub fn queue_bytes(&self) -> usize {
+    pub(crate) fn queue_bytes(&self) -> usize {
         self.sizes.unsent + PACKET_MAX_BYTES
     }
 
     /// Charges buffered bytes to the memory budget. Returns false if they do not fit, and the flow must then be reset. Refusing
     /// new flows is not enough, because many idle flows can begin to send at once.
-    pub fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
+    pub(crate) fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
         let overdraft = if is_established { ESTABLISHED_OVERDRAFT } else { OVERDRAFT };
         // A charge that does not grow takes no new memory, so it is always granted. It could otherwise fail when the flow's share
         // has shrunk, as it does when the flow returns an advance to the memory budget.
@@ -265,7 +265,7 @@ impl Sizing {
 
     /// Handles a source socket with no more data: returns unneeded memory to the budget, and reports whether a bulk transfer
     /// ended.
-    pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
+    pub(crate) fn on_caught_up(&mut self, is_idle: bool) -> bool {
         if is_idle || self.moved > self.unproven_bytes {
             self.share.release_advance();
         }

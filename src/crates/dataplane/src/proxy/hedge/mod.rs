@@ -128,7 +128,7 @@ pub(super) enum NotOpened {
 
 impl NotOpened {
     /// Returns whether the flow failed because the target peer was unreachable or never replied, as opposed to being refused.
-    pub fn blames_path(&self) -> bool {
+    pub(crate) fn blames_path(&self) -> bool {
         matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
     }
 
@@ -223,7 +223,7 @@ pub(super) struct HedgedAttempt<'a> {
 }
 
 impl<'a> HedgedAttempt<'a> {
-    pub fn new(plan: Plan, target: PeerId, timing: &'a Timing) -> Self {
+    pub(crate) fn new(plan: Plan, target: PeerId, timing: &'a Timing) -> Self {
         let first = match plan {
             Plan::Tcp => Connect::PoolOrDial,
             Plan::Kcp => Connect::Session(timing.peer_connect),
@@ -246,32 +246,32 @@ impl<'a> HedgedAttempt<'a> {
 
     /// Returns the next I/O action that is needed to open the stream. Returns `None` only while an action's result is
     /// outstanding, or after the attempt has finished.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub(crate) fn poll_action(&mut self) -> Option<Action> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
 
     /// Returns whether client data has left this host and may have reached the target peer. No other attempt may send it then,
     /// unless that peer has refused the stream.
-    pub fn has_data_left(&self) -> bool {
+    pub(crate) fn has_data_left(&self) -> bool {
         self.copies > 0
     }
 
     /// Returns whether the newest leg starts the stream afresh. It then needs a new ticket, because the target peer may
     /// have used up the old one on a connection that is gone.
-    pub fn is_first_copy(&self) -> bool {
+    pub(crate) fn is_first_copy(&self) -> bool {
         !self.is_hedging() && !self.has_data_left()
     }
 
     /// Returns whether the driver must learn which process a new connection leads to before it reports that connection.
-    pub fn needs_instance(&self) -> bool {
+    pub(crate) fn needs_instance(&self) -> bool {
         self.instance.is_some() && (self.has_data_left() || !self.legs.is_empty())
     }
 
-    pub fn is_connecting(&self) -> bool {
+    pub(crate) fn is_connecting(&self) -> bool {
         matches!(self.state, State::Connecting(_))
     }
 
-    pub fn handle_connected(&mut self, now: Instant, connected: Connected) {
+    pub(crate) fn handle_connected(&mut self, now: Instant, connected: Connected) {
         let Connected { leg, instance, round_trip } = connected;
         if instance.is_none() || instance != self.instance {
             let is_pool_silent = self.legs.iter().any(|sent| sent.leg == Leg::Pooled);
@@ -296,7 +296,7 @@ impl<'a> HedgedAttempt<'a> {
     }
 
     /// Records whether client data has been written to the newest leg, and the target peer's instance once its greeting is read.
-    pub fn handle_progress(&mut self, has_data: bool, instance: Option<Instance>) {
+    pub(crate) fn handle_progress(&mut self, has_data: bool, instance: Option<Instance>) {
         self.instance = self.instance.or(instance);
         if let Some(sent) = self.legs.last_mut().filter(|sent| has_data && !sent.has_data) {
             sent.has_data = true;
@@ -304,11 +304,11 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    pub fn handle_empty_pool(&mut self) {
+    pub(crate) fn handle_empty_pool(&mut self) {
         self.connect(Connect::Dial);
     }
 
-    pub fn handle_connect_failure(&mut self, now: Instant, why: NotOpened) {
+    pub(crate) fn handle_connect_failure(&mut self, now: Instant, why: NotOpened) {
         match self.state {
             State::Connecting(Connect::Session(_)) if self.plan == Plan::KcpThenTcp => {
                 self.connect(Connect::PoolOrDial)
@@ -318,7 +318,7 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    pub fn handle_reply(&mut self, now: Instant, reply: Reply) {
+    pub(crate) fn handle_reply(&mut self, now: Instant, reply: Reply) {
         let State::Waiting(wait) = self.state else { return };
         let leg = self.newest().leg;
         match reply {
@@ -350,7 +350,7 @@ impl<'a> HedgedAttempt<'a> {
 
     /// Handles a timeout while waiting for the target peer's reply. `owes_delivery` tells whether giving up would lose
     /// data that the client considers delivered.
-    pub fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, status: Status, owes_delivery: impl Fn() -> bool) {
         let State::Waiting(mut wait) = self.state else { return };
         if now >= wait.next_check {
             if wait.has_client_left {
@@ -379,7 +379,7 @@ impl<'a> HedgedAttempt<'a> {
         self.connect(Connect::Dial);
     }
 
-    pub fn handle_status(&mut self, now: Instant, status: Status) {
+    pub(crate) fn handle_status(&mut self, now: Instant, status: Status) {
         // If the whole stream arrived over the pooled connection, the reply will come there. Otherwise it will come over kcp.
         if !status.is_acknowledged {
             self.close_newest();

@@ -68,7 +68,7 @@ impl Moves {
     }
 
     /// Forgets the peers that are no longer trusted.
-    pub fn prune(&self, forwarding: &Forwarding) {
+    pub(crate) fn prune(&self, forwarding: &Forwarding) {
         lock(&self.0).retain(|peer, _| forwarding.peers.contains_key(peer));
     }
 }
@@ -97,7 +97,7 @@ enum NotMoved {
 impl Source {
     /// Watches the streams to a target peer for a moment, and moves the busy ones if `auto` has found a limit of `kcp`.
     /// Whoever finds such a limit calls this periodically.
-    pub fn move_busy_streams(self: &Arc<Self>, peer: PeerId) {
+    pub(crate) fn move_busy_streams(self: &Arc<Self>, peer: PeerId) {
         if !self.sessions.platform.has_tcp_proxy()
             || self.moves.with(peer, |moves| std::mem::replace(&mut moves.is_watched, true))
         {

@@ -137,7 +137,7 @@ impl Source {
     }
 
     /// Like [`Self::spawn`], for a connection to an inline server, which no route covers.
-    pub fn spawn_short_cut(
+    pub(crate) fn spawn_short_cut(
         self: &Arc<Self>,
         client: TcpStream,
         source: SocketAddr,
@@ -294,7 +294,7 @@ impl Source {
 
     /// Tests whether a client at `client` could connect to `dest`, by opening a stream at the current target of the matching
     /// service and aborting it again. Returns `None` if no route matches.
-    pub async fn try_out(
+    pub(crate) async fn try_out(
         self: &Arc<Self>,
         client: SocketAddr,
         dest: SocketAddr,

@@ -34,22 +34,22 @@ pub(super) struct Freshness {
 }
 
 impl Freshness {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { empty_at: now, seen: Recent::new(SEEN_MAX), suspect: now..now }
     }
 
-    pub fn handle_empty(&mut self, polled_at: Instant) {
+    pub(crate) fn handle_empty(&mut self, polled_at: Instant) {
         self.empty_at = polled_at;
     }
 
-    pub fn handle_overflow(&mut self, now: Instant) {
+    pub(crate) fn handle_overflow(&mut self, now: Instant) {
         let start = if now < self.suspect.end { self.suspect.start } else { self.empty_at + RETRANSMITTED_AFTER.start };
         self.suspect = start..now + RETRANSMITTED_AFTER.end;
     }
 
     /// Records a SYN-ACK as seen, and returns roughly when the kernel generated it. Returns `None` if the SYN-ACK must be
     /// discarded, because it is or could be a retransmission, or could be too old.
-    pub fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
+    pub(crate) fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
         let key = (answer.client, answer.dest, answer.sequence_number());
         if self.seen.contains(&key) {
             return None;

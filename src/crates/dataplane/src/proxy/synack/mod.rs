@@ -167,7 +167,7 @@ impl Waiting {
 }
 
 impl SynAckGate {
-    pub fn new(source: Arc<Source>, lifecycle: Lifecycle, findings: Findings) -> Self {
+    pub(crate) fn new(source: Arc<Source>, lifecycle: Lifecycle, findings: Findings) -> Self {
         let unfinished = Mutex::new(unfinished::Unfinished::new(findings));
         Self {
             source,
@@ -180,7 +180,7 @@ impl SynAckGate {
     }
 
     /// Starts forwarding a captured connection in a new task, over the stream that was already opened for it, if any.
-    pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
+    pub(crate) fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
         self.syns.prove(from.ip());
         lock(&self.unfinished).on_established(from.ip());
 
@@ -206,7 +206,7 @@ impl SynAckGate {
     }
 
     /// Reinjects SYNs, and decides when each SYN-ACK that nftables has held back is released, until a reload or shutdown.
-    pub async fn serve(self: Arc<Self>, queue: Option<SynAckQueue>, own_mark: u32) {
+    pub(crate) async fn serve(self: Arc<Self>, queue: Option<SynAckQueue>, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
         let queue = queue.map(Arc::new);
         let serving = async {

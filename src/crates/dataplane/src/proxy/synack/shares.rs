@@ -35,7 +35,7 @@ impl Default for Shares {
 }
 
 impl Shares {
-    pub fn take(&self, client: IpAddr, is_proven: bool, server: IpAddr) -> Option<Share> {
+    pub(crate) fn take(&self, client: IpAddr, is_proven: bool, server: IpAddr) -> Option<Share> {
         let own = if is_proven { &self.proven } else { &self.unproven };
         own.take(client).map(Share::Own).or_else(|| self.beyond.take((client, server)).map(Share::Beyond))
     }

@@ -31,11 +31,11 @@ pub(super) struct Unfinished {
 }
 
 impl Unfinished {
-    pub fn new(findings: Findings) -> Self {
+    pub(crate) fn new(findings: Findings) -> Self {
         Self { findings, clients: BTreeMap::new(), reported: None }
     }
 
-    pub fn on_synack(&mut self, to: SocketAddr, server: SocketAddr, now: Instant) {
+    pub(crate) fn on_synack(&mut self, to: SocketAddr, server: SocketAddr, now: Instant) {
         if self.clients.len() < TRACKED_MAX || self.clients.contains_key(&to.ip()) {
             let client =
                 self.clients.entry(to.ip()).or_insert(Client { ports: BTreeMap::new(), first: now, last: now });
@@ -46,11 +46,11 @@ impl Unfinished {
         }
     }
 
-    pub fn on_established(&mut self, client: IpAddr) {
+    pub(crate) fn on_established(&mut self, client: IpAddr) {
         self.clients.remove(&client);
     }
 
-    pub fn report(&mut self, now: Instant) {
+    pub(crate) fn report(&mut self, now: Instant) {
         self.clients.retain(|_, client| now - client.last < REMEMBERED_FOR);
         let is_stuck = |client: &Client| {
             let attempts = |server| client.ports.values().filter(|other| *other == server).count();

@@ -66,7 +66,7 @@ impl Target {
     }
 
     /// Keeps new flows off all present connections, and restarts the attempts that are in progress.
-    pub fn renew(&self) {
+    pub(crate) fn renew(&self) {
         lock(&self.course).generation += 1;
         self.answered.store(true, Relaxed);
         self.path.send_modify(|_| ());

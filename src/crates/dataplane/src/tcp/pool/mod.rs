@@ -90,7 +90,7 @@ pub(crate) enum DialError {
 }
 
 impl DialError {
-    pub fn refusal(&self) -> Refusal {
+    pub(crate) fn refusal(&self) -> Refusal {
         match self {
             Self::NoPort { .. } => Refusal::NoPort,
             Self::Busy => Refusal::Busy,
@@ -225,7 +225,7 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    pub fn new(
+    pub(crate) fn new(
         host: Arc<Host>,
         identity: tls::Identity,
         timing: Timing,
@@ -237,11 +237,11 @@ impl Pools {
     }
 
     /// Tells the transport where to read what the session with a peer knows. Only the first call has an effect.
-    pub fn read_sessions_from(&self, read: impl Fn(PeerId) -> Option<SessionReport> + Send + Sync + 'static) {
+    pub(crate) fn read_sessions_from(&self, read: impl Fn(PeerId) -> Option<SessionReport> + Send + Sync + 'static) {
         self.connections.sessions.get_or_init(|| Box::new(read));
     }
 
-    pub fn on_path_change(&self, change: PathChange) {
+    pub(crate) fn on_path_change(&self, change: PathChange) {
         if let Some(target) = self.existing(change.peer) {
             target.follow_session();
         }
@@ -250,7 +250,7 @@ impl Pools {
     /// Closes all pools but those for the current target peers of outgoing `tcp` and `auto` services, and decides which stay
     /// filled without flows. For an automatic service, that requires the transport `tcp` and a target that is not connected only
     /// on demand.
-    pub fn follow(&self, forwarding: &Forwarding) {
+    pub(crate) fn follow(&self, forwarding: &Forwarding) {
         let automatic =
             BTreeSet::from_iter(forwarding.routes().iter().filter(|route| route.automatic).map(|route| route.service));
         let mut wanted = BTreeMap::<PeerId, bool>::new();
@@ -271,7 +271,7 @@ impl Pools {
     }
 
     /// Returns the pool for a peer. Creates a new pool if there is none or if the peer's key has changed.
-    pub fn target(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
+    pub(crate) fn target(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         let mut targets = lock(&self.targets);
         if let Some((target, _)) = targets.get(&peer)
             && target.public_key == path.public_key
@@ -299,11 +299,11 @@ impl Pools {
 
     /// Returns a connection pool through which to probe a peer. If no service keeps a pool for that peer, returns a
     /// temporary pool without idle connections.
-    pub fn for_probe(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
+    pub(crate) fn for_probe(&self, peer: PeerId, path: &PeerPath) -> Option<Arc<Target>> {
         self.existing(peer).or_else(|| Target::new(self, peer, path).ok().map(Arc::new))
     }
 
-    pub fn existing(&self, peer: PeerId) -> Option<Arc<Target>> {
+    pub(crate) fn existing(&self, peer: PeerId) -> Option<Arc<Target>> {
         lock(&self.targets).get(&peer).map(|(target, _)| target.clone())
     }
 }
@@ -341,18 +341,18 @@ impl Target {
     }
 
     /// Returns the address at which the peer last accepted a connection.
-    pub fn last_good(&self) -> Option<SocketAddr> {
+    pub(crate) fn last_good(&self) -> Option<SocketAddr> {
         lock(&self.last_good).map(|(addr, _)| addr)
     }
 
     /// Returns the process to which the newest idle connection leads.
-    pub fn instance(&self) -> Option<Instance> {
+    pub(crate) fn instance(&self) -> Option<Instance> {
         lock(&self.ready).streams.back()?.stream.instance()
     }
 
     /// Takes the idle connection that has carried the largest stream. Among equals, takes the most recently used, which
     /// is the most likely to be alive.
-    pub fn take(&self) -> Option<TlsStream> {
+    pub(crate) fn take(&self) -> Option<TlsStream> {
         let mut ready = lock(&self.ready);
         ready.on_arrival(Instant::now());
         let best = ready.streams.iter().enumerate().max_by_key(|(_, idle)| idle.proven()).map(|(at, _)| at);
@@ -369,7 +369,7 @@ impl Target {
     /// Returns a connection to the target peer for a flow, preferably an idle one. If the pool is empty, raises its
     /// size, starts dialling, and returns whichever connection becomes available first. If the dialled connection is
     /// not the first, it joins the pool.
-    pub async fn give(self: &Arc<Self>) -> Result<Given, DialError> {
+    pub(crate) async fn give(self: &Arc<Self>) -> Result<Given, DialError> {
         if let Some(ready) = self.take() {
             return Ok(Given::Ready(ready));
         }
@@ -414,7 +414,7 @@ impl Target {
     }
 
     /// Returns a connection to the pool after its stream has ended cleanly.
-    pub fn give_back(&self, mut stream: TlsStream) {
+    pub(crate) fn give_back(&self, mut stream: TlsStream) {
         if stream.generation != Some(lock(&self.course).generation) {
             return stream.disable_reset_on_drop();
         }
@@ -426,13 +426,13 @@ impl Target {
 
     /// Replaces all idle connections in the pool. Call this when one of them did not respond, because the others have
     /// been idle for as long and may be dead too.
-    pub fn discard_idle(&self) {
+    pub(crate) fn discard_idle(&self) {
         lock(&self.ready).streams.clear();
         self.taken.notify_one();
     }
 
     /// Opens a new connection for a flow, bypassing the idle connections.
-    pub async fn dial_for_flow(self: &Arc<Self>) -> Result<TlsStream, DialError> {
+    pub(crate) async fn dial_for_flow(self: &Arc<Self>) -> Result<TlsStream, DialError> {
         let _permit = self.may_dial().await?;
         self.dial_now().await
     }
@@ -465,7 +465,7 @@ impl Target {
     }
 
     /// Returns how many more idle connections the pool should have.
-    pub fn missing(&self) -> usize {
+    pub(crate) fn missing(&self) -> usize {
         let ready = lock(&self.ready);
         if ready.is_kept || Instant::now() < ready.filled_until {
             ready.wanted.saturating_sub(ready.streams.len())

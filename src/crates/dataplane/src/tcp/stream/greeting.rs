@@ -16,12 +16,12 @@ pub(super) enum Greeting {
 }
 
 impl Greeting {
-    pub fn new(is_expected: bool) -> Self {
+    pub(crate) fn new(is_expected: bool) -> Self {
         if is_expected { Self::Expected { bytes: [0; Instance::BYTES], received: 0 } } else { Self::Absent }
     }
 
     /// Removes the greeting from the start of `arrived` in place, and returns the length of the rest.
-    pub fn strip(&mut self, arrived: &mut [u8]) -> usize {
+    pub(crate) fn strip(&mut self, arrived: &mut [u8]) -> usize {
         let Self::Expected { bytes, received: received @ ..Instance::BYTES } = self else { return arrived.len() };
         let taken = arrived.len().min(Instance::BYTES - *received);
         bytes[*received..][..taken].copy_from_slice(&arrived[..taken]);
@@ -37,17 +37,17 @@ impl Greeting {
 
 impl TlsStream {
     /// Sends this process's instance id. Call this before sending anything else.
-    pub fn greet(&mut self, own: Instance) -> io::Result<()> {
+    pub(crate) fn greet(&mut self, own: Instance) -> io::Result<()> {
         self.send(|records, out| records.seal(&own.0, out))
     }
 
     /// Returns the target peer's process, once its greeting has been read.
-    pub fn instance(&self) -> Option<Instance> {
+    pub(crate) fn instance(&self) -> Option<Instance> {
         self.greeting.instance()
     }
 
     /// Waits for the greeting, if one is outstanding, on a connection that carries no stream yet.
-    pub async fn read_greeting(&mut self) -> io::Result<()> {
+    pub(crate) async fn read_greeting(&mut self) -> io::Result<()> {
         while matches!(self.greeting, Greeting::Expected { received: ..Instance::BYTES, .. }) {
             if poll_fn(|cx| with_plain(|plain| self.poll_read(cx, READ_BYTES, plain))).await? > 0 {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent data outside a stream"));

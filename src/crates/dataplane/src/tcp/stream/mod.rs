@@ -103,7 +103,7 @@ enum Closing {
 }
 
 impl TlsStream {
-    pub fn new(tcp: TcpStream, Secured { records, .. }: Secured) -> Self {
+    pub(crate) fn new(tcp: TcpStream, Secured { records, .. }: Secured) -> Self {
         let stream = Self {
             tcp: Arc::new(tcp),
             greeting: Greeting::new(!records.is_server()),
@@ -135,13 +135,13 @@ impl TlsStream {
         };
     }
 
-    pub fn tcp(&self) -> &Arc<TcpStream> {
+    pub(crate) fn tcp(&self) -> &Arc<TcpStream> {
         &self.tcp
     }
 
     /// Returns the size in bytes of the largest stream that the connection has carried, which indicates how far its
     /// congestion window has grown.
-    pub fn most_carried(&self) -> u64 {
+    pub(crate) fn most_carried(&self) -> u64 {
         self.most_carried
     }
 
@@ -190,7 +190,7 @@ impl TlsStream {
     }
 
     /// Sends at most `READ_BYTES` of the current stream. Whatever the socket does not accept is buffered until the next flush.
-    pub fn send_data(&mut self, data: &[u8]) -> io::Result<()> {
+    pub(crate) fn send_data(&mut self, data: &[u8]) -> io::Result<()> {
         self.send(|records, out| data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)))?;
         self.sent += data.len() as u64;
         Ok(())
@@ -215,19 +215,19 @@ impl TlsStream {
 
     /// Returns `Ready` if an idle connection has closed, failed or received unexpected data. Otherwise registers the
     /// waker for the next arrival.
-    pub fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_ended(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_plain(|plain| self.poll_receive(cx, READ_BYTES, plain).map(drop))
     }
 
     /// Returns whether the peer has sent the frame that finishes the stream (`DONE` or `CUT`), and so expects such a
     /// frame from this end.
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.frames.is_over()
     }
 
     /// Confirms the end of a stream with the `DONE` frame, and waits for the peer's final frame (`DONE` or `CUT`). Call
     /// this after both directions have ended cleanly.
-    pub fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if ready!(self.poll_final_frame(cx, DONE)).is_err() {
             return Poll::Ready(());
         }
@@ -236,19 +236,19 @@ impl TlsStream {
 
     /// Tells the source peer that this process will read no further stream from the connection, like GOAWAY (RFC 9113
     /// §6.8). A stream that is already under way can then safely go to another process.
-    pub fn decline_streams(&mut self) {
+    pub(crate) fn decline_streams(&mut self) {
         // If the notice is lost, the source peer resets the client of such a stream.
         let _ = self.send(Records::close);
         self.disable_reset_on_drop();
     }
 
     /// Returns whether the target peer has certainly not read the current stream, whose connection ended before the reply.
-    pub fn was_declined(&self) -> bool {
+    pub(crate) fn was_declined(&self) -> bool {
         self.records.is_closed()
     }
 
     /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended cleanly.
-    pub fn disable_reset_on_drop(&self) {
+    pub(crate) fn disable_reset_on_drop(&self) {
         // A failure here means that the connection has already closed.
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
     }
@@ -257,12 +257,12 @@ impl TlsStream {
     /// Normally this requires the other peer's final frame (`DONE` or `CUT`). A source peer that has sent at most
     /// `HANDED_ON_BYTES` waits only for the end of the target peer's data, and discards the final frame when it
     /// arrives.
-    pub fn may_be_followed(&self) -> bool {
+    pub(crate) fn may_be_followed(&self) -> bool {
         self.frames.is_over() || (self.frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
     }
 
     /// Prepares the TLS connection for its next stream. Returns `None` if the connection cannot be reused.
-    pub fn next_stream(mut self) -> Option<Self> {
+    pub(crate) fn next_stream(mut self) -> Option<Self> {
         if self.closing != Closing::FinalFrameSent || !self.unsent.rest().is_empty() || !self.may_be_followed() {
             return None;
         }

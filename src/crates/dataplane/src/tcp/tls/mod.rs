@@ -34,7 +34,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    pub fn new(key: &SigningKey, forwarding: watch::Receiver<Arc<Forwarding>>) -> Result<Self, Error> {
+    pub(crate) fn new(key: &SigningKey, forwarding: watch::Receiver<Arc<Forwarding>>) -> Result<Self, Error> {
         let aes = has_aes();
         let own = RawKey::new(key, provider(aes))?;
         let mut server =
@@ -48,7 +48,7 @@ impl Identity {
     }
 
     /// Returns a client configuration that accepts only the peer with this key.
-    pub fn client(&self, pinned: PublicKey) -> Result<ClientConfig, Error> {
+    pub(crate) fn client(&self, pinned: PublicKey) -> Result<ClientConfig, Error> {
         let mut client = self.own.client(pinned)?;
         client.enable_secret_extraction = true;
         client.alpn_protocols = vec![STREAM_PROTOCOL.to_vec()];

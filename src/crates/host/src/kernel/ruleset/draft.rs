@@ -70,24 +70,24 @@ pub(super) fn in_both_families<T>(entry: impl FnMut(Family) -> T) -> [T; 2] {
 pub(super) struct Draft(Table);
 
 impl Draft {
-    pub fn new(name: &'static str) -> Self {
+    pub(crate) fn new(name: &'static str) -> Self {
         Self(Table { name, sets: vec![], chains: vec![] })
     }
 
-    pub fn set(&mut self, name: &str, elements: Elements) {
+    pub(crate) fn set(&mut self, name: &str, elements: Elements) {
         self.0.sets.push(Set::new(name, elements));
     }
 
-    pub fn base(&mut self, name: &str, kind: ChainKind, hook: Hook, priority: i32, rules: Vec<Rule>) {
+    pub(crate) fn base(&mut self, name: &str, kind: ChainKind, hook: Hook, priority: i32, rules: Vec<Rule>) {
         self.0.chains.push(Chain::base(name, kind, hook, priority, rules));
     }
 
-    pub fn chain(&mut self, name: &str, rules: Vec<Rule>) {
+    pub(crate) fn chain(&mut self, name: &str, rules: Vec<Rule>) {
         self.0.chains.push(Chain::regular(name, rules));
     }
 
     /// Adds the maps and chains of compiled routes, and returns the rules that lead to them.
-    pub fn include(&mut self, routes: Captured) -> Vec<Rule> {
+    pub(crate) fn include(&mut self, routes: Captured) -> Vec<Rule> {
         self.0.sets.extend(routes.maps);
         self.0.chains.extend(routes.chains);
         rules![routes.by_interface, routes.rules]
@@ -95,7 +95,7 @@ impl Draft {
 
     /// Returns what this host needs of the table. That leaves out the rules that its kernel cannot run, empty base chains, and
     /// the chains and sets that no packet can reach.
-    pub fn finish(self, lacks: &BTreeSet<Expression>) -> Table {
+    pub(crate) fn finish(self, lacks: &BTreeSet<Expression>) -> Table {
         let Self(mut table) = self;
         for chain in &mut table.chains {
             chain.rules.retain(|rule| !lacks.iter().any(|expression| rule.needs(*expression)));

@@ -68,8 +68,8 @@ pub mod sets {
     pub const LIVENESS: &str = "liveness";
     pub const NOT_FORWARDED: &str = "not_forwarded";
     pub const ICMP_ERRORS: &str = "icmp_errors";
-    pub const PEERS_V4: &str = "peers4";
-    pub const PEERS_V6: &str = "peers6";
+    pub(crate) const PEERS_V4: &str = "peers4";
+    pub(crate) const PEERS_V6: &str = "peers6";
     pub const DHCP: &str = "dhcp";
     pub const MARKS: &str = "marks";
     pub const VOUCHED_V4: &str = "vouched4";
@@ -362,7 +362,7 @@ impl Ruleset {
 
     /// Returns the fwmark value and mask pairs for the policy rules that route captured TCP. A mark number is left out
     /// if another program's policy rule matches it, unless a service uses that number.
-    pub fn mark_blocks(&self) -> Vec<(u32, u32)> {
+    pub(crate) fn mark_blocks(&self) -> Vec<(u32, u32)> {
         let mut runs: Vec<Range<u32>> = vec![];
         for mark in (1..=self.last_mark()).filter(|mark| self.owns_mark(*mark)) {
             match runs.last_mut().filter(|run| run.end == mark) {
@@ -384,7 +384,7 @@ impl Ruleset {
     }
 
     /// Returns whether there is TCP to capture, and the forward chains must see it.
-    pub fn must_forward_tcp(&self) -> bool {
+    pub(crate) fn must_forward_tcp(&self) -> bool {
         self.entry != TcpEntry::Input && !self.captures.is_empty() && self.tcp_lacks().is_none()
     }
 

@@ -5,7 +5,7 @@ mod inline;
 mod saving;
 mod trials;
 
-pub use inline::RuleBuilder;
+pub(crate) use inline::RuleBuilder;
 
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HELPER, TFTP_HELPER};
 use crate::netlink::Writer;
@@ -62,7 +62,7 @@ const CMP_LTE: u32 = 3;
 const CMP_GTE: u32 = 5;
 const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
-pub const NFT_JUMP: u32 = (-3i32).cast_unsigned();
+pub(crate) const NFT_JUMP: u32 = (-3i32).cast_unsigned();
 const NFT_GOTO: u32 = (-4i32).cast_unsigned();
 const NFT_RETURN: u32 = (-5i32).cast_unsigned();
 const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
@@ -78,14 +78,14 @@ const IFNAME_BYTES: usize = 16;
 const IPV4_CHECKSUM_OFFSET: u32 = 10;
 
 /// Pads an interface name or link kind with zeros to the length that the kernel compares.
-pub fn padded_name(name: &str) -> Vec<u8> {
+pub(crate) fn padded_name(name: &str) -> Vec<u8> {
     let mut padded = name.as_bytes().to_vec();
     padded.resize(IFNAME_BYTES, 0);
     padded
 }
 
 /// Writes a verdict that leads to a chain.
-pub fn chain_verdict(w: &mut Writer, code: u32, chain: &str) {
+pub(crate) fn chain_verdict(w: &mut Writer, code: u32, chain: &str) {
     w.nested(2, |w| {
         w.be32(1, code);
         w.string(2, chain);
@@ -121,7 +121,7 @@ struct Expressions {
 }
 
 /// Encodes an nftables rule as the content of its netlink expression list attribute.
-pub fn expressions(rule: &Rule, is_in_output: bool) -> Vec<u8> {
+pub(crate) fn expressions(rule: &Rule, is_in_output: bool) -> Vec<u8> {
     let mut e = Expressions { needs_socket_check: is_in_output, ..Expressions::default() };
     e.is_raw = saving::needs_raw_addresses(rule);
     for m in &rule.matches {

@@ -12,7 +12,7 @@ use arctic_host::kernel::{Action, Family, Origin, Rule, sets};
 use ipnet::IpNet;
 
 /// Returns whether the rule copies raw bytes into an address. nft 1.1 accepts that only if the address is raw bytes too.
-pub fn needs_raw_addresses(rule: &Rule) -> bool {
+pub(crate) fn needs_raw_addresses(rule: &Rule) -> bool {
     matches!(rule.action, Action::SetSource(_, Origin::Probe))
 }
 

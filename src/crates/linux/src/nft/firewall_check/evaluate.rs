@@ -111,7 +111,7 @@ pub(super) struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    pub fn new(
+    pub(crate) fn new(
         rules: &'a ForeignRules<'a>,
         chain: &'a Id,
         base: Base,
@@ -144,7 +144,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Returns where the base chain drops the sample, if it does.
-    pub fn drop_point(mut self) -> Option<DropPoint> {
+    pub(crate) fn drop_point(mut self) -> Option<DropPoint> {
         let ends = self.walk(self.chain.name.clone(), 0);
         let may_pass = ends.accepts || ends.returns && self.policy != DROP;
         let may_drop = ends.drops || ends.returns && self.policy == DROP;

@@ -32,7 +32,7 @@ type Dump<'a> = &'a dyn Fn(u16, u8, &[u8]) -> Result<Vec<Message>, KernelError>;
 /// Returns the chains of the host's firewall that are certain to drop each sample packet. If it finds none but the host
 /// has an iptables-legacy filter table, it returns an error, because those rules cannot be read and might drop the
 /// packets.
-pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
+pub(crate) fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelError> {
     let found = find_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), taken)?;
     if found.is_empty() {
         check_readable()?;
@@ -40,14 +40,14 @@ pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelErro
     Ok(found)
 }
 
-pub fn check_readable() -> Result<(), KernelError> {
+pub(crate) fn check_readable() -> Result<(), KernelError> {
     if legacy_iptables::has_filter_table() {
         return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
     }
     Ok(())
 }
 
-pub fn find_obstacles(netlink: &Netlink, samples: &[Sample]) -> Result<Vec<Obstacle>, KernelError> {
+pub(crate) fn find_obstacles(netlink: &Netlink, samples: &[Sample]) -> Result<Vec<Obstacle>, KernelError> {
     if samples.is_empty() {
         return Ok(vec![]);
     }
@@ -55,7 +55,7 @@ pub fn find_obstacles(netlink: &Netlink, samples: &[Sample]) -> Result<Vec<Obsta
 }
 
 /// Returns the base chains in which other programs can drop IP packets.
-pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
+pub(crate) fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
     let dump: Dump<'_> = &|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter));
     let chain = |(Id { family, table, name }, base): (Id, Base)| {
         let family = match family {
@@ -78,7 +78,7 @@ pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
 }
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.
-pub fn has_ufw(netlink: &Netlink) -> Result<bool, KernelError> {
+pub(crate) fn has_ufw(netlink: &Netlink) -> Result<bool, KernelError> {
     has_rules(netlink, &Id { family: NFPROTO_IPV4, table: "filter".to_owned(), name: "ufw-before-input".to_owned() })
 }
 

@@ -40,7 +40,7 @@ impl Id {
     }
 
     /// Returns the identifier of another chain or set in the same nftables table.
-    pub fn sibling(&self, name: String) -> Self {
+    pub(crate) fn sibling(&self, name: String) -> Self {
         Self { family: self.family, table: self.table.clone(), name }
     }
 }
@@ -78,11 +78,11 @@ pub(super) struct Set {
 
 impl Set {
     /// Returns whether the set is a short list that is part of a rule, as in `tcp dport { 80, 443 }`.
-    pub fn is_short_list(&self) -> bool {
+    pub(crate) fn is_short_list(&self) -> bool {
         self.flags & SET_ANONYMOUS != 0 && self.size <= SHORT_LIST_MAX
     }
 
-    pub fn has_intervals(&self) -> bool {
+    pub(crate) fn has_intervals(&self) -> bool {
         self.flags & SET_INTERVAL != 0
     }
 }
@@ -112,7 +112,7 @@ pub(super) fn read_bases(dump: Dump<'_>, kinds: &[&str]) -> Result<BTreeMap<Id, 
 }
 
 impl<'a> ForeignRules<'a> {
-    pub fn read(dump: Dump<'a>) -> Result<Self, KernelError> {
+    pub(crate) fn read(dump: Dump<'a>) -> Result<Self, KernelError> {
         let list = |kind| dump(kind, FAMILY_ALL, &[]);
         let bases = read_bases(dump, &["filter"])?;
         let mut found = Self { dump, bases, rules: BTreeMap::new(), sets: BTreeMap::new() };
@@ -140,21 +140,21 @@ impl<'a> ForeignRules<'a> {
     }
 
     /// Returns the filter chains that are attached to a hook.
-    pub fn base_chains(&self) -> impl Iterator<Item = (&Id, Base)> {
+    pub(crate) fn base_chains(&self) -> impl Iterator<Item = (&Id, Base)> {
         self.bases.iter().map(|(id, base)| (id, *base))
     }
 
-    pub fn rules_of(&self, chain: &Id) -> &[Rule] {
+    pub(crate) fn rules_of(&self, chain: &Id) -> &[Rule] {
         self.rules.get(chain).map(Vec::as_slice).unwrap_or_default()
     }
 
-    pub fn set(&self, id: &Id) -> Option<&Set> {
+    pub(crate) fn set(&self, id: &Id) -> Option<&Set> {
         self.sets.get(id)
     }
 
     /// Returns an nftables set's elements. Returns `None` if they cannot be read, if rules add elements at run time, or
     /// if the set has concatenated ranges, which the firewall check cannot evaluate.
-    pub fn elements(&self, id: &Id) -> Option<&[Element]> {
+    pub(crate) fn elements(&self, id: &Id) -> Option<&[Element]> {
         let set = self.sets.get(id).filter(|set| set.flags & (SET_DYNAMIC | SET_CONCATENATED_RANGES) == 0)?;
         set.elements.get_or_init(|| self.read_elements(id)).as_deref()
     }

@@ -32,7 +32,7 @@ impl Not for Holds {
 }
 
 impl Holds {
-    pub fn inverted_if(self, is_inverted: bool) -> Self {
+    pub(crate) fn inverted_if(self, is_inverted: bool) -> Self {
         if is_inverted { !self } else { self }
     }
 }

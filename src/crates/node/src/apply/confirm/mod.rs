@@ -57,7 +57,7 @@ impl ConfirmTimer {
         })
     }
 
-    pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
         let remote = async { tokio::join!(biased; self.judge_changes(), self.judge_undos()) };
         tokio::join!(self.await_operator(&stop), stop.run_until_cancelled(remote));
     }

@@ -120,7 +120,7 @@ impl GossipDriver {
     }
 
     /// Runs gossip while this agent is a member of a cluster.
-    pub async fn drive_gossip(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_gossip(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
         let mut licensed = entitlement.borrow_and_update().as_deref().map(terms);
@@ -210,7 +210,7 @@ impl GossipDriver {
     }
 
     /// Starts the gossip state machine from the contents of the store.
-    pub fn start_member(&self) -> Result<(), StoreError> {
+    pub(crate) fn start_member(&self) -> Result<(), StoreError> {
         let participant = self.local.participant()?;
         // Take the lock before reading the store, so that no change of trust is lost between the read and the start.
         let mut member = self.member.lock();
@@ -404,7 +404,7 @@ impl GossipDriver {
 
     /// Runs a gossip round immediately, and waits until all of `peers` have been heard from or the timeout `within` has
     /// passed. Returns how many of them were heard from.
-    pub async fn gossip_round(&self, peers: &[PeerId], within: Duration) -> usize {
+    pub(crate) async fn gossip_round(&self, peers: &[PeerId], within: Duration) -> usize {
         self.round_with_optional(peers, &[], within).await
     }
 
@@ -436,7 +436,7 @@ impl GossipDriver {
 
     /// Notifies the peers that this agent is shutting down. Peers that are not reached in time notice the missing
     /// heartbeats instead.
-    pub async fn send_shutdown_notices(self: &Arc<Self>) {
+    pub(crate) async fn send_shutdown_notices(self: &Arc<Self>) {
         if self.is_suspended() {
             return;
         }

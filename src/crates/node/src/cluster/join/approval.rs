@@ -63,7 +63,7 @@ impl Handshakes {
 
     /// Records in the audit log that `peer` became a trusted peer of this agent. `source` is the remote address of the
     /// handshake.
-    pub fn audit_join(&self, peer: PeerId, ground: Ground, source: String) {
+    pub(crate) fn audit_join(&self, peer: PeerId, ground: Ground, source: String) {
         let name = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.display_name());
         let time = self.clock.unix();
         self.audit.record(AuditEntry {

@@ -2,7 +2,7 @@
 //! responder when another agent begins a handshake.
 
 mod approval;
-pub mod examine;
+pub(crate) mod examine;
 
 use super::{addresses::AddressTracker, decisions::Decisions};
 use crate::{
@@ -134,7 +134,7 @@ impl Handshakes {
     }
 
     /// Erases the keys of expired handshakes. Returns when the next handshake expires.
-    pub fn expire_handshakes(&self, now: Mono) -> Option<Mono> {
+    pub(crate) fn expire_handshakes(&self, now: Mono) -> Option<Mono> {
         let mut responder = self.responder();
         responder.handle_timeout(now);
         responder.poll_timeout().map(|(due, _)| due)
@@ -154,7 +154,7 @@ impl Handshakes {
     }
 
     /// Drops the cached handshake context, which holds the key and the license, when this peer leaves its cluster.
-    pub fn forget_context(&self) {
+    pub(crate) fn forget_context(&self) {
         *lock(&self.context) = None;
     }
 
@@ -209,7 +209,7 @@ impl Handshakes {
     }
 
     /// Runs one automatic handshake with a discovered peer, whose key is known from a voucher.
-    pub async fn join_once(self: &Arc<Self>, peer: PeerId, endpoints: Vec<Endpoint>) {
+    pub(crate) async fn join_once(self: &Arc<Self>, peer: PeerId, endpoints: Vec<Endpoint>) {
         let target = Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: Purpose::Join };
         self.reachability.budget.spend().await;
         let this = self.clone();
@@ -337,7 +337,7 @@ impl Handshakes {
         self.member.with(|member, _| member.gossip.is_reported_closed(peer)) == Some(true)
     }
 
-    pub async fn send_handshake_request(
+    pub(crate) async fn send_handshake_request(
         &self,
         outgoing: &handshake::HandshakeRequest,
         meant: Option<PeerId>,
@@ -536,7 +536,7 @@ fn identity_in(answer: Result<PeerAnswer, RequestError>) -> Result<PeerIdentity,
     decode(&answer.map_err(dial_failure)?.body).map_err(|_| Reason::ConnectionFailed)
 }
 
-pub fn dial_failure(e: RequestError) -> Reason {
+pub(crate) fn dial_failure(e: RequestError) -> Reason {
     match e {
         RequestError::Refused => Reason::ConnectionRefused,
         RequestError::Timeout | RequestError::NoAnswer => Reason::ConnectionTimeout,
@@ -548,6 +548,6 @@ pub fn dial_failure(e: RequestError) -> Reason {
     }
 }
 
-pub fn malformed(e: MessageError) -> Refused {
+pub(crate) fn malformed(e: MessageError) -> Refused {
     handshake::Refusal::from(e).into()
 }

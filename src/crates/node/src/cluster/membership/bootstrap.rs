@@ -122,7 +122,7 @@ impl Membership {
         }
     }
 
-    pub fn identity_or_mint(&self, now: UnixTime) -> Result<Arc<Identity>, Refused> {
+    pub(crate) fn identity_or_mint(&self, now: UnixTime) -> Result<Arc<Identity>, Refused> {
         if let Some(identity) = identity::load(&self.config.data_dir).map_err(Refused::internal)? {
             return Ok(Arc::new(identity));
         }
@@ -205,7 +205,7 @@ impl Membership {
     }
 
     /// Redeems an invitation for the identity `own`, which also makes the inviting peer approve its key.
-    pub async fn redeem_as(&self, own: &Identity, invitation: &Invitation) -> Result<Value, Refused> {
+    pub(crate) async fn redeem_as(&self, own: &Identity, invitation: &Invitation) -> Result<Value, Refused> {
         let mut rng = self.ids.fork_rng();
         let (mut refusal, mut tried) = (None, Vec::new());
         for endpoint in &invitation.endpoints {

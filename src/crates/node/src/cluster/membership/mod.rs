@@ -1,9 +1,9 @@
 //! The beginning and the end of this peer's membership in a cluster.
 
-pub mod bootstrap;
-pub mod init;
+pub(crate) mod bootstrap;
+pub(crate) mod init;
 mod leave;
-pub mod progress;
+pub(crate) mod progress;
 
 use super::{
     gossip::GossipDriver,

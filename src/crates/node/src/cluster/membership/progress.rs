@@ -47,7 +47,7 @@ impl Membership {
     }
 
     /// Records where a host that has redeemed its invitation looks for the inviter. Only messages depend on that.
-    pub fn note_inviter(&self, endpoints: &[Endpoint]) {
+    pub(crate) fn note_inviter(&self, endpoints: &[Endpoint]) {
         if !self.has_redeemed() {
             return;
         }
@@ -69,7 +69,7 @@ impl Membership {
     }
 
     /// Reports a host that has redeemed an invitation and is still alone, which otherwise looks like a new cluster.
-    pub fn join_check(&self) -> Result<Option<Check>, StoreError> {
+    pub(crate) fn join_check(&self) -> Result<Option<Check>, StoreError> {
         let cause = self
             .with_inviter("this host has not finished joining: it has used its invitation, but has met no member yet");
         let fix = "Repeat `arctic up --join INVITATION`, which names the obstacle.";
@@ -78,7 +78,7 @@ impl Membership {
     }
 
     /// Ends the join once this host has met a member, whichever of them has dialled.
-    pub async fn drive_join(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_join(self: Arc<Self>, stop: CancellationToken) {
         let mut revision = self.store.revision();
         while self.has_redeemed() {
             if self.is_alone().is_ok_and(|is_alone| !is_alone) {
@@ -92,7 +92,7 @@ impl Membership {
 
     /// Gives up an unfinished join that `invitation` cannot continue, and then fails with [`JOIN_ABANDONED`]. The agent must
     /// start again, because its tasks and its data plane hold the discarded identity.
-    pub async fn make_way_for(self: &Arc<Self>, own: PeerId, invitation: &Invitation) -> Result<(), Refused> {
+    pub(crate) async fn make_way_for(self: &Arc<Self>, own: PeerId, invitation: &Invitation) -> Result<(), Refused> {
         if !self.was_made_for_another(own, invitation) || !self.is_alone()? {
             return Ok(());
         }
@@ -148,7 +148,7 @@ impl Membership {
         matches!(*lock(&self.join), Some(Join::Redeemed))
     }
 
-    pub fn end_join(&self) {
+    pub(crate) fn end_join(&self) {
         *lock(&self.join) = None;
         lock(&self.inviter).clear();
         for name in [FILE_NAME, ENDPOINTS_FILE_NAME] {

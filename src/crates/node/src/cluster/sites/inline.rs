@@ -187,7 +187,7 @@ impl InlineReport {
     }
 
     /// Adds the inline offers to a list, and explains those of servers with a tunnel.
-    pub fn add_to(&self, seen: &mut Vec<SeenOffer>, own: PeerId) {
+    pub(crate) fn add_to(&self, seen: &mut Vec<SeenOffer>, own: PeerId) {
         let offer = |peer, address: IpAddr, status, reason| SeenOffer {
             offer: Offer { network: address.into(), peer },
             peer_name: self.name(peer),

@@ -13,7 +13,7 @@ mod routing;
 pub use notes::hiding_warnings;
 pub use plan::inline_addresses_for;
 pub use policy::RuleContext;
-pub use report::{OfferStatus, SeenOffer};
+pub(crate) use report::{OfferStatus, SeenOffer};
 
 use crate::{
     cluster::router_claims::RouterClaims,
@@ -82,7 +82,7 @@ impl Sites {
         })
     }
 
-    pub async fn drive_sites(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_sites(self: Arc<Self>, stop: CancellationToken) {
         tokio::select! {
             biased;
             () = self.follow_changes(stop) => {}

@@ -30,12 +30,12 @@ pub(super) struct RoutingWatch {
 }
 
 impl RoutingWatch {
-    pub fn new(kernel: Arc<dyn Kernel>, proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>) -> Self {
+    pub(crate) fn new(kernel: Arc<dyn Kernel>, proven: watch::Receiver<BTreeMap<PeerId, Option<IpAddr>>>) -> Self {
         Self { kernel, proven, routes: Mutex::default(), first_routes: OnceLock::new(), towards: Mutex::default() }
     }
 
     /// Returns the kernel's routes, and the next hops towards `members`.
-    pub async fn read(
+    pub(crate) async fn read(
         &self,
         members: &BTreeSet<PeerId>,
         attached: &BTreeSet<IpNet>,

@@ -47,7 +47,7 @@ impl StoreUpkeep {
     /// Increments the count of the agent's starts in the database, and publishes the agent's current settings in its
     /// peer record. A transient disk error does not fail the start: the write is retried later, so that the agent can
     /// still run the stored services.
-    pub async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
+    pub(crate) async fn write_start(&self, author: &Arc<Author>, license: LicenseId) -> Result<(), StoreError> {
         let (author, settings) = (author.clone(), self.local.own_settings());
         let write = self.store.write(move |tx| -> Result<(), StoreError> {
             let was_contested = tx.is_contested()?;
@@ -65,11 +65,11 @@ impl StoreUpkeep {
     }
 
     /// Returns how often this agent has started, including the current start even if it has not been written yet.
-    pub fn count_of_starts(&self, written: u64) -> u64 {
+    pub(crate) fn count_of_starts(&self, written: u64) -> u64 {
         written + u64::from(self.is_start_unwritten.load(Ordering::SeqCst))
     }
 
-    pub async fn drive_store(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_store(self: Arc<Self>, stop: CancellationToken) {
         tokio::join!(
             stop.run_until_cancelled(self.catch_up_after_restore()),
             stop.run_until_cancelled(self.complete_recoveries()),

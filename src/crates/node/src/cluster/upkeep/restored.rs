@@ -15,7 +15,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl StoreUpkeep {
     /// Returns whether a database that was restored from a backup is still behind the cluster, and sets or clears the
     /// finding `database.behind` that `status` and `doctor` show.
-    pub fn report_behind(&self) -> Result<bool, StoreError> {
+    pub(crate) fn report_behind(&self) -> Result<bool, StoreError> {
         let restored_from = self.store.read(|v| v.restored_from())?;
         let finding = restored_from.map(|saved_at| {
             let cause = format!(
@@ -31,7 +31,7 @@ impl StoreUpkeep {
 
     /// Waits until a restored database has caught up with the cluster. Returns immediately if the database was not
     /// restored.
-    pub async fn catch_up_after_restore(&self) {
+    pub(crate) async fn catch_up_after_restore(&self) {
         loop {
             let pause = match self.end_restore_if_caught_up().await.and_then(|()| self.report_behind()) {
                 Ok(false) | Err(StoreError::NotAMember) => return,

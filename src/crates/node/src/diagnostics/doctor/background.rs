@@ -22,7 +22,7 @@ const FULL_PAYLOAD_BYTES: usize = 1452;
 
 /// What the last probes have found on the path to each peer.
 #[derive(Default)]
-pub struct PathVerdicts(BTreeMap<PeerId, PathVerdict>);
+pub(crate) struct PathVerdicts(BTreeMap<PeerId, PathVerdict>);
 
 #[derive(Clone, Default)]
 struct PathVerdict {
@@ -50,7 +50,7 @@ impl Doctor {
     }
 
     /// Returns the faults of the path to each of `others`. It first probes the doubtful paths and updates `verdicts`.
-    pub async fn link_checks(
+    pub(crate) async fn link_checks(
         &self,
         others: &[PeerRow],
         figures: &Figures,
@@ -121,7 +121,7 @@ impl Doctor {
         verdicts.extend(probes.join_all().await);
     }
 
-    pub fn silence_of(&self, peer: &PeerRow) -> Finding {
+    pub(crate) fn silence_of(&self, peer: &PeerRow) -> Finding {
         if let Some(finding) = super::refused_release(peer) {
             return finding;
         }
@@ -131,7 +131,7 @@ impl Doctor {
     }
 
     /// Returns a check for each host whose clock is wrong. If this host disagrees with most peers, only this host is reported.
-    pub fn clock_checks(&self, own: PeerId, peers: &[PeerRow]) -> BTreeMap<PeerId, Check> {
+    pub(crate) fn clock_checks(&self, own: PeerId, peers: &[PeerRow]) -> BTreeMap<PeerId, Check> {
         let mut offsets: Vec<_> =
             peers.iter().filter_map(|peer| Some((peer, self.health.clock_offset(peer.peer_id)?))).collect();
         let known = offsets.len();

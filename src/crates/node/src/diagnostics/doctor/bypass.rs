@@ -12,7 +12,7 @@ impl Doctor {
     /// Reports traffic that bypasses one of this host's Arctic routes. Such traffic arrives from another peer, and
     /// leaves this host by ordinary IP routing although the Arctic route covers its destination. `services` are all
     /// services in the cluster.
-    pub async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
+    pub(crate) async fn bypass_checks(&self, services: &[Service]) -> Vec<Check> {
         let Some(own) = self.local.identity().map(|identity| identity.peer_id) else { return vec![] };
         let attached = match self.kernel.read_host().await {
             Ok(host) => host.networks(),

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const ID: &str = "api.exposed";
 
 impl Doctor {
-    pub async fn exposure_check(&self, peers: &[PeerRow]) -> Option<Check> {
+    pub(crate) async fn exposure_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let host = match self.kernel.read_host().await {
             Ok(host) => host,
             Err(e) => return Some(Check::skipped(ID, e.to_string())),

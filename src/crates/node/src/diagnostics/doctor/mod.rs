@@ -1,10 +1,10 @@
 //! The agent's side of `arctic doctor`, which reports known problems with the host, the peers and the services
 //! (operations.md §4).
 
-pub mod background;
+pub(crate) mod background;
 mod beside;
 mod bypass;
-pub mod certificate;
+pub(crate) mod certificate;
 mod endpoints;
 mod exposure;
 mod firewall;
@@ -12,7 +12,8 @@ mod paths;
 mod silence;
 mod uncarried;
 
-pub use firewall::{Occasion, REPORTED_FOR, RuleChange, gaps};
+pub(crate) use firewall::gaps;
+pub(crate) use firewall::{Occasion, REPORTED_FOR, RuleChange};
 
 use crate::{
     cluster::view::HealthView,
@@ -144,7 +145,7 @@ impl Doctor {
     }
 
     /// Returns whether the proxy has recently refused a connection because it could not take the way of its probe.
-    pub fn has_seen_steering(&self) -> bool {
+    pub(crate) fn has_seen_steering(&self) -> bool {
         self.findings.all().iter().any(|finding| finding.id == "fw.steering")
     }
 
@@ -163,7 +164,7 @@ impl Doctor {
     }
 
     /// Runs the checks that read all routes or the kernel's configuration. They send nothing.
-    pub async fn configuration_checks(&self, occasion: Occasion) -> Result<Vec<Check>, Refused> {
+    pub(crate) async fn configuration_checks(&self, occasion: Occasion) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.capturing_services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
         let status = self.status.borrow().clone();

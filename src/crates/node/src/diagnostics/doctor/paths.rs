@@ -25,11 +25,11 @@ pub(super) struct LossLimit {
 }
 
 impl LossLimit {
-    pub fn of(on_tcp: Option<&ServiceOnTcp>) -> Self {
+    pub(crate) fn of(on_tcp: Option<&ServiceOnTcp>) -> Self {
         if on_tcp.is_some() { LIMIT_FOR_TCP } else { LIMIT_OF_REPAIR }
     }
 
-    pub fn is_reached(self, TunnelLoss { sent, lost }: TunnelLoss) -> bool {
+    pub(crate) fn is_reached(self, TunnelLoss { sent, lost }: TunnelLoss) -> bool {
         lost >= LOST_MIN && lost * 100 >= sent * self.probes_percent
     }
 }
@@ -43,7 +43,7 @@ pub(super) struct ServiceOnTcp {
 
 impl Doctor {
     /// Runs the checks `path.mtu` and `path.loss`.
-    pub async fn path_checks(&self, services: &[Service], own: Option<PeerId>) -> Vec<Check> {
+    pub(crate) async fn path_checks(&self, services: &[Service], own: Option<PeerId>) -> Vec<Check> {
         let (Some(engines), Some(own)) = (self.engines.questions(), own) else { return vec![] };
         let mut others = BTreeSet::new();
         for Service { body, .. } in services {

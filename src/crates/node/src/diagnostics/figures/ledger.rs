@@ -36,7 +36,7 @@ pub struct IntervalFigures {
 
 /// One entry of the history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Interval {
+pub(crate) struct Interval {
     pub ended_at: UnixTime,
     pub duration_ms: u64,
     pub peers: Vec<(PeerId, IntervalFigures)>,
@@ -69,12 +69,17 @@ fn loss_percent(Usage { packets_observed, packets_lost, .. }: Usage) -> Option<f
 }
 
 impl Ledger {
-    pub fn new(now: Mono) -> Self {
+    pub(crate) fn new(now: Mono) -> Self {
         Self { accounts: BTreeMap::new(), sampled_at: now, interval_since: now }
     }
 
     /// Adds what was used since the last sample. `round_trip` gives the current RTT of a peer that responds.
-    pub fn handle_sample(&mut self, used: UsageByPeer, round_trip: impl Fn(PeerId) -> Option<Duration>, now: Mono) {
+    pub(crate) fn handle_sample(
+        &mut self,
+        used: UsageByPeer,
+        round_trip: impl Fn(PeerId) -> Option<Duration>,
+        now: Mono,
+    ) {
         for (peer, usage) in used {
             let opened = || Account { recent: [(self.sampled_at, Usage::default())].into(), ..Account::default() };
             self.accounts.entry(peer).or_insert_with(opened).total += usage;
@@ -91,11 +96,11 @@ impl Ledger {
         self.sampled_at = now;
     }
 
-    pub fn retain(&mut self, is_kept: impl Fn(PeerId) -> bool) {
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(PeerId) -> bool) {
         self.accounts.retain(|peer, _| is_kept(*peer));
     }
 
-    pub fn figures(&self, peer: PeerId) -> Option<PeerFigures> {
+    pub(crate) fn figures(&self, peer: PeerId) -> Option<PeerFigures> {
         let Account { total, recent, .. } = self.accounts.get(&peer)?;
         let oldest = recent.front()?;
         let (since, before) = recent.iter().rfind(|(at, _)| self.sampled_at - *at >= RATE_WINDOW).unwrap_or(oldest);
@@ -110,22 +115,22 @@ impl Ledger {
     }
 
     /// Returns the usage of the last `LOSS_WINDOW`, or since the start if that has too few packets to show a loss rate.
-    pub fn packets(&self, peer: PeerId) -> Usage {
+    pub(crate) fn packets(&self, peer: PeerId) -> Usage {
         let Some(Account { total, recent, .. }) = self.accounts.get(&peer) else { return Usage::default() };
         let lately = recent.front().map(|(_, before)| *total - *before);
         lately.filter(|lately| lately.packets_observed >= PACKETS_MIN).unwrap_or(*total)
     }
 
-    pub fn sampled_at(&self) -> Mono {
+    pub(crate) fn sampled_at(&self) -> Mono {
         self.sampled_at
     }
 
-    pub fn interval_length(&self) -> Duration {
+    pub(crate) fn interval_length(&self) -> Duration {
         self.sampled_at - self.interval_since
     }
 
     /// Returns the interval that is still open, up to the last sample. `now` is the present on both clocks.
-    pub fn open_interval(&self, now: (Mono, UnixTime)) -> Interval {
+    pub(crate) fn open_interval(&self, now: (Mono, UnixTime)) -> Interval {
         let figures = |account: &Account| {
             let (usage, (sum, samples)) = (account.total - account.before_interval, account.round_trips);
             IntervalFigures {
@@ -143,7 +148,7 @@ impl Ledger {
     }
 
     /// Ends the open interval and returns it.
-    pub fn close_interval(&mut self, now: (Mono, UnixTime)) -> Interval {
+    pub(crate) fn close_interval(&mut self, now: (Mono, UnixTime)) -> Interval {
         let closed = self.open_interval(now);
         for account in self.accounts.values_mut() {
             (account.before_interval, account.round_trips) = (account.total, Default::default());

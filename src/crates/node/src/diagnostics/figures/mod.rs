@@ -4,7 +4,8 @@
 mod ledger;
 mod transfer;
 
-pub use ledger::{IntervalFigures, PeerFigures, bits_per_s};
+pub(crate) use ledger::IntervalFigures;
+pub use ledger::{PeerFigures, bits_per_s};
 pub use transfer::Transfer;
 
 use crate::{
@@ -80,12 +81,12 @@ impl Figures {
     }
 
     /// Returns the counts from which the loss on the way to a peer is estimated.
-    pub fn packets_of(&self, peer: PeerId) -> Usage {
+    pub(crate) fn packets_of(&self, peer: PeerId) -> Usage {
         lock(&self.ledger).packets(peer)
     }
 
     /// Returns the figures of what this host sends to a peer, if that is a transfer at a steady rate.
-    pub fn transfer_to(&self, peer: PeerId) -> Option<Transfer> {
+    pub(crate) fn transfer_to(&self, peer: PeerId) -> Option<Transfer> {
         lock(&self.transfers).get(&peer)?.transfer()
     }
 
@@ -121,7 +122,7 @@ impl Figures {
     }
 
     /// Samples the meter until the agent stops, and then saves the open interval.
-    pub async fn drive_figures(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_figures(self: Arc<Self>, stop: CancellationToken) {
         if stop.run_until_cancelled(self.usage.first_source()).await.is_none() {
             return;
         }

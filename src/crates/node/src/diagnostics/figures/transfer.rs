@@ -43,12 +43,12 @@ pub(super) struct TransferGauge {
 }
 
 impl TransferGauge {
-    pub fn is_transfer(bps: u64) -> bool {
+    pub(crate) fn is_transfer(bps: u64) -> bool {
         bps >= BPS_MIN
     }
 
     /// Handles a sample, or `None` if there has been no transfer since the previous one.
-    pub fn handle_sample(&mut self, now: Mono, sample: Option<Sample>) {
+    pub(crate) fn handle_sample(&mut self, now: Mono, sample: Option<Sample>) {
         if now - self.best.0 >= BEST_RATE_LASTS {
             self.best = (now, 0);
         }
@@ -66,11 +66,11 @@ impl TransferGauge {
     }
 
     /// Returns whether the gauge remembers nothing.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.samples.is_empty() && self.best.1 == 0
     }
 
-    pub fn transfer(&self) -> Option<Transfer> {
+    pub(crate) fn transfer(&self) -> Option<Transfer> {
         if self.samples.len() < SAMPLES_MIN {
             return None;
         }

@@ -24,7 +24,7 @@ pub(super) struct Wording<'a> {
 
 impl Wording<'_> {
     /// Returns a few words that complete "The flow waits for".
-    pub fn name(&self, cause: Cause, observation: Option<Observation>) -> String {
+    pub(crate) fn name(&self, cause: Cause, observation: Option<Observation>) -> String {
         match cause {
             Cause::Client | Cause::Server | Cause::Path => format!("the {cause}"),
             Cause::Limit => "the bandwidth limit".to_owned(),
@@ -48,7 +48,7 @@ impl Wording<'_> {
         }
     }
 
-    pub fn advice(&self, verdict: &Verdict) -> String {
+    pub(crate) fn advice(&self, verdict: &Verdict) -> String {
         let (cause, share) = verdict.shares[0];
         let advice = match cause {
             Cause::Client => on_end(End::Client, self.source, verdict.evidence),

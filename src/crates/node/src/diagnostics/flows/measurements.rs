@@ -25,7 +25,7 @@ impl Leg {
         Self { rtt_ms: round_trip.as_secs_f64() * 1e3, packets: usage.packets_observed, lost: usage.packets_lost }
     }
 
-    pub fn loss(&self) -> f64 {
+    pub(crate) fn loss(&self) -> f64 {
         self.lost as f64 / self.packets.max(1) as f64
     }
 }
@@ -52,7 +52,7 @@ pub(super) struct Measurements {
 
 impl Measurements {
     /// Returns this agent's measurements for its flows with `peer`.
-    pub fn read(node: &Node, peer: PeerId, hubs: &[(PeerId, Leg)]) -> Self {
+    pub(crate) fn read(node: &Node, peer: PeerId, hubs: &[(PeerId, Leg)]) -> Self {
         let session = node.engines().session(peer).unwrap_or_default();
         let throttle = node.engines().choice_for(peer).and_then(|choice| choice.throttle);
         Self {

@@ -67,7 +67,7 @@ impl PeerPath {
 pub(super) struct Paths(BTreeMap<PeerId, PeerPath>);
 
 impl Paths {
-    pub fn read(node: &Node, own_id: PeerId, flows: &[ObservedFlow]) -> Result<Self, StoreError> {
+    pub(crate) fn read(node: &Node, own_id: PeerId, flows: &[ObservedFlow]) -> Result<Self, StoreError> {
         let peers = BTreeSet::from_iter(flows.iter().map(|flow| flow.peer));
         let hubs = if peers.is_empty() { vec![] } else { possible_hubs(node)? };
         let mut paths = peers.into_iter().map(|peer| (peer, PeerPath::read(node, peer, &hubs))).collect_map();
@@ -98,7 +98,7 @@ impl Paths {
     }
 
     /// Returns the facts for one of the flows that [`Self::read`] was given. `remote` comes from its other end.
-    pub fn facts(&self, flow: &ObservedFlow, is_sending: bool, remote: &Measurements) -> PathFacts {
+    pub(crate) fn facts(&self, flow: &ObservedFlow, is_sending: bool, remote: &Measurements) -> PathFacts {
         let path = &self.0[&flow.peer];
         let is_in_session = flow.ends.carrier == FlowCarrier::Kcp;
         let relay = if is_in_session { path.session_relay } else { path.tcp_relay };
@@ -132,7 +132,7 @@ impl Paths {
     }
 
     /// Returns the ways through other members that would cure what the flow mostly waits for, the shortest first.
-    pub fn hub_ways(&self, flow: &ObservedFlow, verdict: &Verdict, remote: &Measurements) -> Vec<HubWay> {
+    pub(crate) fn hub_ways(&self, flow: &ObservedFlow, verdict: &Verdict, remote: &Measurements) -> Vec<HubWay> {
         let (cause, _) = verdict.shares[0];
         let depends_on_rtt =
             cause == Cause::RoundTrips || matches!(verdict.observation, Some(Observation::InFlight(_)));

@@ -14,12 +14,12 @@ const SLOT: Duration = Duration::from_millis(5);
 pub(super) struct Arrivals(Vec<u64>);
 
 impl Arrivals {
-    pub fn new(duration: Duration) -> Self {
+    pub(crate) fn new(duration: Duration) -> Self {
         Self(vec![0; slot_at(duration)])
     }
 
     /// Records bytes that were read at the time `at` since the count began. Bytes after its end are ignored.
-    pub fn record(&mut self, at: Duration, bytes: u64) {
+    pub(crate) fn record(&mut self, at: Duration, bytes: u64) {
         if let Some(slot) = self.0.get_mut(slot_at(at)) {
             *slot += bytes;
         }
@@ -31,7 +31,7 @@ impl Arrivals {
     /// Data that waits at the start raises the rate, and data that waits at the end lowers it. So the start is the one
     /// that gives the lowest rate, and the end the one that gives the highest. If nothing waits at some moment of the first
     /// half, the result cannot exceed the rate of the link.
-    pub fn steady(&self) -> Arrived {
+    pub(crate) fn steady(&self) -> Arrived {
         let mut totals = vec![0_u64];
         totals.extend(self.0.iter().scan(0_u64, |total, bytes| {
             *total += bytes;

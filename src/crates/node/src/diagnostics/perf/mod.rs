@@ -130,7 +130,7 @@ impl From<Failure> for io::Error {
 
 /// Sends the test data of a throughput measurement at no more than `max_mbps` Mbit/s until the receiver closes the
 /// connection.
-pub async fn send(
+pub(crate) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     counters: &(dyn Fn() -> Sent + Send + Sync),
     max_mbps: u32,
@@ -244,7 +244,7 @@ impl PerfRunner {
     }
 
     /// Returns whether this agent is measuring a path for an operator or for a peer.
-    pub fn is_measuring(&self) -> bool {
+    pub(crate) fn is_measuring(&self) -> bool {
         self.measuring.try_lock().is_err()
     }
 
@@ -277,7 +277,7 @@ impl PerfRunner {
     }
 
     /// Runs a measurement, and meanwhile keeps the session from trying other ports. A policer gives each new flow a burst.
-    pub async fn holding_ports<T>(&self, peer: PeerId, measurement: impl Future<Output = T>) -> T {
+    pub(crate) async fn holding_ports<T>(&self, peer: PeerId, measurement: impl Future<Output = T>) -> T {
         let mut measurement = pin!(measurement);
         loop {
             self.engines.questions().inspect(|engines| engines.hold_ports(peer));

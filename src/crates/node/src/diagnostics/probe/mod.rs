@@ -27,7 +27,7 @@ use arctic_reconcile::{Status, samples::TUNNEL_PREFIX};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     ops::Range,
     sync::{
         Arc, Mutex,
@@ -195,19 +195,6 @@ impl ProbeRunner {
             all = observer.read_chains().await.unwrap_or_default();
         }
         self.doctor.describe_drop(firewall, protocol, blockage, &all)
-    }
-
-    /// Returns a finding if this host stops a connection from `client` to `dest` that `service` captures.
-    pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        self.status.borrow().fwmarks.get(&service)?;
-        if let Some(finding) = self.doctor.capture_obstacle(client, dest).await {
-            return Some(finding);
-        }
-        match self.send(service, TCP, (client, self.next_port()).into(), dest).await {
-            Ok(Fate::Dropped(blockage)) => Some(self.finding("the host's firewall", TCP, &blockage).await),
-            Ok(_) => None,
-            Err(_) => self.doctor.predict_drop(client, dest).await,
-        }
     }
 }
 

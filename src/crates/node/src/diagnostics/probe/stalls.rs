@@ -70,7 +70,7 @@ impl History {
 
 impl ProbeRunner {
     /// Repeats some stalled handshakes as probes. The checks of the firewall then report the drops that these have found.
-    pub async fn probe_stalls(&self, occasion: Occasion) {
+    pub(crate) async fn probe_stalls(&self, occasion: Occasion) {
         let Some(handshakes) = self.doctor.handshakes() else { return };
         let mut histories = self.stalls.lock().await;
         let rules = self.doctor.note_drops().await;

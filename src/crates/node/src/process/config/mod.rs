@@ -2,7 +2,8 @@
 
 mod sources;
 
-pub use sources::{Sources, is_public_address};
+pub(crate) use sources::Sources;
+pub use sources::is_public_address;
 
 use arctic_core::model::{ApiAccess, DEFAULT_API_PORT, DataPorts, Endpoint, EndpointError, without_quotes};
 use arctic_host::kernel::MarkMask;

@@ -14,7 +14,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    pub const NONE: Self = Self { any: false, private: false, networks: Vec::new() };
+    pub(crate) const NONE: Self = Self { any: false, private: false, networks: Vec::new() };
     pub const PRIVATE: Self = Self { any: false, private: true, networks: Vec::new() };
     pub const ANY: Self = Self { any: true, private: false, networks: Vec::new() };
 

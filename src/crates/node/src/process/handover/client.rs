@@ -72,7 +72,7 @@ impl Other {
     }
 }
 
-pub fn is_root_or_own_user(uid: u32) -> bool {
+pub(crate) fn is_root_or_own_user(uid: u32) -> bool {
     [0, arctic_host::system::own_user()].contains(&uid)
 }
 

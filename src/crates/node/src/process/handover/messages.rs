@@ -19,12 +19,12 @@ use tokio::{
 };
 
 /// The name of an agent's abstract Unix socket is this prefix followed by the agent's process ID.
-pub const SOCKET_PREFIX: &str = "arctic/agent/";
+pub(crate) const SOCKET_PREFIX: &str = "arctic/agent/";
 
 /// A request on an agent's local control socket. The response is JSON `null` unless the variant says otherwise.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
+pub(crate) enum Request {
     /// Asks the running agent for its status ([`State`]) over the control socket.
     State,
     /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
@@ -76,7 +76,7 @@ pub struct Running {
 /// The peers that are still trusted and the services that still exist. An old process that is draining after a reload
 /// is allowed to keep carrying connections only for these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trusted {
+pub(crate) struct Trusted {
     pub peers: BTreeMap<PeerId, PublicKey>,
     services: BTreeSet<ServiceId>,
     /// The bandwidth limit, in Mbit/s, that an old process which is draining after a reload must apply to each service.
@@ -89,7 +89,7 @@ pub struct Trusted {
 }
 
 impl Trusted {
-    pub fn of(forwarding: &Forwarding) -> Self {
+    pub(crate) fn of(forwarding: &Forwarding) -> Self {
         let peers = forwarding.peers.iter().map(|(id, path)| (*id, path.public_key)).collect_map();
         let limits = forwarding.services.iter().map(|(id, service)| (*id, service.limit_mbps)).collect_map();
         let targets = forwarding.services.values().map(|service| service.target);
@@ -97,7 +97,7 @@ impl Trusted {
         Self { peers, services: forwarding.services.keys().copied().collect(), limits, responding }
     }
 
-    pub fn restrict(&self, forwarding: &mut Forwarding) {
+    pub(crate) fn restrict(&self, forwarding: &mut Forwarding) {
         forwarding.peers.retain(|id, path| self.peers.get(id) == Some(&path.public_key));
         forwarding.services.retain(|id, _| self.services.contains(id));
         for (id, service) in &mut forwarding.services {
@@ -106,11 +106,11 @@ impl Trusted {
     }
 }
 
-pub fn socket_of(pid: u32) -> io::Result<std::os::unix::net::SocketAddr> {
+pub(crate) fn socket_of(pid: u32) -> io::Result<std::os::unix::net::SocketAddr> {
     std::os::unix::net::SocketAddr::from_abstract_name(format!("{SOCKET_PREFIX}{pid}"))
 }
 
-pub async fn read_message<T: DeserializeOwned>(stream: &mut BufStream<UnixStream>) -> io::Result<T> {
+pub(crate) async fn read_message<T: DeserializeOwned>(stream: &mut BufStream<UnixStream>) -> io::Result<T> {
     let mut line = String::new();
     if stream.read_line(&mut line).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -118,12 +118,12 @@ pub async fn read_message<T: DeserializeOwned>(stream: &mut BufStream<UnixStream
     Ok(serde_json::from_str(&line)?)
 }
 
-pub async fn write_message(stream: &mut BufStream<UnixStream>, message: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn write_message(stream: &mut BufStream<UnixStream>, message: &impl Serialize) -> io::Result<()> {
     stream.write_all(&line_of(message)?).await?;
     stream.flush().await
 }
 
-pub fn line_of(message: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn line_of(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     Ok(line)

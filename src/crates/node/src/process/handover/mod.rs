@@ -52,8 +52,8 @@ mod tests;
 pub use client::{Other, agent_processes};
 pub use messages::{Running, State};
 pub use new_process::NewProcess;
-pub use new_process::Predecessors;
-pub use old_process::Abandoned;
+pub(crate) use new_process::Predecessors;
+pub(crate) use old_process::Abandoned;
 pub use simulated::SimulatedHandover;
 
 use super::{lifecycle, supervisor};

@@ -47,7 +47,7 @@ impl NewProcess {
 
 /// Sends the trusted peers, the services and their limits to a draining process whenever they change, until that
 /// process exits.
-pub async fn send_trust(mut process: Other, forwarding: Publisher) {
+pub(crate) async fn send_trust(mut process: Other, forwarding: Publisher) {
     let mut forwarding = forwarding.subscribe();
     let mut sent = None;
     loop {
@@ -84,7 +84,7 @@ impl Predecessors {
         self.0.get().into_iter().flatten().copied()
     }
 
-    pub fn still_running(&self) -> Vec<u32> {
+    pub(crate) fn still_running(&self) -> Vec<u32> {
         self.pids().filter(|pid| Other::reach(*pid).is_ok()).collect()
     }
 

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the old process of a reload waits, after the new process has disconnected without taking over, before it
 /// considers the reload abandoned.
-pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// The environment variables that systemd sets for the agent, and that the new process of a reload needs.
 const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
@@ -34,7 +34,7 @@ const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
 #[derive(Debug, PartialEq, Eq)]
 pub struct Abandoned;
 
-pub struct OldProcess {
+pub(crate) struct OldProcess {
     config: Arc<Config>,
     local: Arc<LocalPeer>,
     lifecycle: Arc<Lifecycle>,
@@ -49,7 +49,7 @@ pub struct OldProcess {
 }
 
 impl OldProcess {
-    pub fn new(shared: &Shared, predecessors: &Arc<Predecessors>, announce_successor: fn(u32)) -> Self {
+    pub(crate) fn new(shared: &Shared, predecessors: &Arc<Predecessors>, announce_successor: fn(u32)) -> Self {
         Self {
             config: shared.config.clone(),
             local: shared.local.clone(),
@@ -61,12 +61,12 @@ impl OldProcess {
         }
     }
 
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         self.lifecycle.phase()
     }
 
     /// Serves requests from other agent processes and from local CLI commands for as long as this process lives.
-    pub fn listen(self: &Arc<Self>) -> io::Result<()> {
+    pub(crate) fn listen(self: &Arc<Self>) -> io::Result<()> {
         let listener = std::os::unix::net::UnixListener::bind_addr(&socket_of(std::process::id())?)?;
         listener.set_nonblocking(true)?;
         let (listener, this) = (UnixListener::from_std(listener)?, self.clone());
@@ -81,7 +81,7 @@ impl OldProcess {
         Ok(())
     }
 
-    pub async fn answer(self: Arc<Self>, stream: UnixStream) {
+    pub(crate) async fn answer(self: Arc<Self>, stream: UnixStream) {
         let Ok(caller) = stream.peer_cred() else { return };
         if !is_root_or_own_user(caller.uid()) {
             // The CLI of any user asks where the API listens, so this does not deserve a warning.
@@ -146,7 +146,7 @@ impl OldProcess {
         }
     }
 
-    pub async fn drain(&self, stop: CancellationToken) -> Result<(), Abandoned> {
+    pub(crate) async fn drain(&self, stop: CancellationToken) -> Result<(), Abandoned> {
         let engines = self.engines.take_retired();
         self.lifecycle.handle(Event::Released);
         let drained = async {

@@ -26,7 +26,7 @@ const RESERVED_FOR_REQUESTS: usize = 1024;
 const CHANNELS_KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// Limits the connections that this host relays.
-pub struct Relayed {
+pub(crate) struct Relayed {
     shared: Shares,
     reserved: Shares,
 }

@@ -43,14 +43,14 @@ pub(super) struct Baseline {
 
 impl Baseline {
     /// Records the delay that the present noise explains, `passed` seconds after the last call. Returns how much of it is usual.
-    pub fn limit_tolerance(&mut self, tolerance: f64, passed: f64, has_ceiling: bool) -> f64 {
+    pub(crate) fn limit_tolerance(&mut self, tolerance: f64, passed: f64, has_ceiling: bool) -> f64 {
         let memory = if has_ceiling { TOLERANCE_MEMORY_IN_COMPANY } else { TOLERANCE_MEMORY };
         let usual = self.tolerance.get_or_insert(tolerance);
         *usual += (tolerance - *usual) * (passed / memory).min(1.0);
         tolerance.min(TOLERANCE_MARGIN * *usual)
     }
 
-    pub fn learn_queue_size(&mut self, sample: &Sample) {
+    pub(crate) fn learn_queue_size(&mut self, sample: &Sample) {
         if self.is_exceeded(sample.tally) {
             let weight = if sample.queue > self.queue_size { SIZE_RISES } else { SIZE_FALLS };
             self.queue_size += weight * (sample.queue - self.queue_size);
@@ -58,14 +58,14 @@ impl Baseline {
     }
 
     /// Returns the mean delay above which the queue is in use, if it is short but can be told from the jitter.
-    pub fn short_queue_threshold(&self) -> Option<f64> {
+    pub(crate) fn short_queue_threshold(&self) -> Option<f64> {
         let jitter = self.tolerance? / 2.0 - MEAN_JITTER_OFFSET;
         let is_short = SHORT_QUEUE.contains(&self.queue_size) && self.queue_size > jitter;
         is_short.then_some(jitter.max(SHORT_QUEUE_USED * self.queue_size))
     }
 
     /// Updates the random loss after a sample has been added to the front.
-    pub fn learn_loss(&mut self, samples: &VecDeque<Sample>, has_ceiling: bool) {
+    pub(crate) fn learn_loss(&mut self, samples: &VecDeque<Sample>, has_ceiling: bool) {
         self.correct_overestimate(samples);
 
         let is_calm = |sample: &Sample| sample.tally.lost <= self.most_while_calm(sample.tally);
@@ -101,7 +101,7 @@ impl Baseline {
     }
 
     /// Returns the number of random losses that so many packets usually have.
-    pub fn expected(&self, tally: Tally) -> f64 {
+    pub(crate) fn expected(&self, tally: Tally) -> f64 {
         tally.packets * (self.calm.lost + ASSUMED.lost) / (self.calm.packets + ASSUMED.packets)
     }
 
@@ -116,7 +116,7 @@ impl Baseline {
         expected + CHANCE_DEVIATIONS * (expected + 0.5).sqrt()
     }
 
-    pub fn is_exceeded(&self, tally: Tally) -> bool {
+    pub(crate) fn is_exceeded(&self, tally: Tally) -> bool {
         tally.lost > self.most_by_chance(tally)
     }
 }

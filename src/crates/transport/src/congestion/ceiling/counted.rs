@@ -81,16 +81,16 @@ struct Episode {
 }
 
 impl Counted {
-    pub fn new(end: End) -> Self {
+    pub(crate) fn new(end: End) -> Self {
         Self { end, episode: None, ended_at: Mono::default(), failed_trial: None }
     }
 
-    pub fn ceiling(&self) -> Option<f64> {
+    pub(crate) fn ceiling(&self) -> Option<f64> {
         self.episode.as_ref().map(|episode| episode.ceiling)
     }
 
     /// Begins an episode if the others seem to compete. The line is known to carry at least `capacity_min`.
-    pub fn consider(&mut self, now: Mono, samples: &Samples, max_bw: f64, capacity_min: f64) {
+    pub(crate) fn consider(&mut self, now: Mono, samples: &Samples, max_bw: f64, capacity_min: f64) {
         if !self.may_compete(now, samples, max_bw) {
             return;
         }
@@ -141,7 +141,7 @@ impl Counted {
     }
 
     /// Adjusts or ends the episode, if there is one.
-    pub fn review(&mut self, now: Mono, samples: &Samples, shares: Shares) {
+    pub(crate) fn review(&mut self, now: Mono, samples: &Samples, shares: Shares) {
         if let Some(episode) = self.episode.as_mut().filter(|episode| now < episode.until) {
             episode.judge(now, samples);
             episode.adjust(samples, shares);

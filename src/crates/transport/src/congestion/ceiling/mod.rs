@@ -51,17 +51,17 @@ pub(super) struct Ceiling {
 }
 
 impl Ceiling {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let counted = [End::Receiver, End::Sender].map(Counted::new);
         Self { samples: Samples::default(), counted, background: Background::default() }
     }
 
-    pub fn count(&mut self, tally: Tally) {
+    pub(crate) fn count(&mut self, tally: Tally) {
         self.samples.count(tally);
     }
 
     /// `max_bw` is the path's rate as BBR knows it.
-    pub fn on_ack_frame(&mut self, now: Mono, seen: &Observation, max_bw: f64) {
+    pub(crate) fn on_ack_frame(&mut self, now: Mono, seen: &Observation, max_bw: f64) {
         if !self.samples.add(now, seen, self.get().is_some()) {
             return;
         }
@@ -81,11 +81,11 @@ impl Ceiling {
         self.counted.iter().any(|counted| counted.ceiling().is_some())
     }
 
-    pub fn shows_longer_route(&self) -> bool {
+    pub(crate) fn shows_longer_route(&self) -> bool {
         self.samples.shows_longer_route()
     }
 
-    pub fn get(&self) -> Option<f64> {
+    pub(crate) fn get(&self) -> Option<f64> {
         let ceilings = self.counted.iter().filter_map(Counted::ceiling).chain(self.background.ceiling());
         ceilings.reduce(f64::min).map(|rate| rate.max(RATE_MIN))
     }

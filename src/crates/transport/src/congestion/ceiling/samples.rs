@@ -56,15 +56,15 @@ pub(super) struct Sample {
 
 impl Sample {
     /// Returns whether the line was full. This is more sensitive than `is_congested`, and only the class `background` heeds it.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_congested || self.uses_short_queue
     }
 
-    pub fn others(&self, end: End) -> f64 {
+    pub(crate) fn others(&self, end: End) -> f64 {
         self.others[end as usize]
     }
 
-    pub fn total(&self, end: End) -> f64 {
+    pub(crate) fn total(&self, end: End) -> f64 {
         self.delivered + self.others(end)
     }
 }
@@ -83,12 +83,12 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    pub fn count(&mut self, tally: Tally) {
+    pub(crate) fn count(&mut self, tally: Tally) {
         self.unobserved.add(tally);
     }
 
     /// Returns whether the observation has completed a sample.
-    pub fn add(&mut self, now: Mono, seen: &Observation, has_ceiling: bool) -> bool {
+    pub(crate) fn add(&mut self, now: Mono, seen: &Observation, has_ceiling: bool) -> bool {
         let passed = (now - std::mem::replace(&mut self.observed_at, now)).as_secs_f64();
         let tolerance = self.baseline.limit_tolerance(seen.tolerance, passed, has_ceiling);
         let Tally { packets, lost } = std::mem::take(&mut self.unobserved);
@@ -130,36 +130,36 @@ impl Samples {
             self.baseline.short_queue_threshold().is_some_and(|used| self.all[0].queue > used);
     }
 
-    pub fn latest(&self) -> Sample {
+    pub(crate) fn latest(&self) -> Sample {
         self.all.front().copied().unwrap_or_default()
     }
 
     /// Returns the newest `count` samples.
-    pub fn last(&self, count: usize) -> impl Iterator<Item = &Sample> {
+    pub(crate) fn last(&self, count: usize) -> impl Iterator<Item = &Sample> {
         self.all.iter().take(count)
     }
 
     /// Returns the number of samples whose packets were all sent after a time.
-    pub fn count_since(&self, since: Mono) -> usize {
+    pub(crate) fn count_since(&self, since: Mono) -> usize {
         self.all.iter().take_while(|sample| sample.sent_from >= since).count()
     }
 
     /// Returns when the last packet of the complete samples was sent.
-    pub fn sent_until(&self) -> Mono {
+    pub(crate) fn sent_until(&self) -> Mono {
         self.sums.sent_from
     }
 
     /// Returns the mean of the newest `count` samples, of which missing ones count as zero.
-    pub fn mean(&self, count: usize, of: impl Fn(&Sample) -> f64) -> f64 {
+    pub(crate) fn mean(&self, count: usize, of: impl Fn(&Sample) -> f64) -> f64 {
         self.last(count).map(of).sum::<f64>() / count as f64
     }
 
-    pub fn peak(&self, count: usize, of: impl Fn(&Sample) -> f64) -> f64 {
+    pub(crate) fn peak(&self, count: usize, of: impl Fn(&Sample) -> f64) -> f64 {
         self.last(count).map(of).fold(0.0, f64::max)
     }
 
     /// Returns whether the latest packets have met a queue, or more than the random loss. It ignores those sent before `since`.
-    pub fn shows_congestion(&self, since: Mono) -> bool {
+    pub(crate) fn shows_congestion(&self, since: Mono) -> bool {
         let count = self.count_since(since).min(SECOND);
         let latest = self.latest();
 
@@ -170,16 +170,16 @@ impl Samples {
     }
 
     /// Returns whether the latest packets have met congestion, or a short queue in use. It ignores those sent before `since`.
-    pub fn shows_full_line(&self, since: Mono) -> bool {
+    pub(crate) fn shows_full_line(&self, since: Mono) -> bool {
         self.shows_congestion(since) || (self.count_since(since) > 0 && self.latest().uses_short_queue)
     }
 
-    pub fn has_short_queue(&self) -> bool {
+    pub(crate) fn has_short_queue(&self) -> bool {
         self.baseline.short_queue_threshold().is_some()
     }
 
     /// Returns the share of the packets that the newest `count` samples have lost beyond the random loss.
-    pub fn excess_loss(&self, count: usize) -> f64 {
+    pub(crate) fn excess_loss(&self, count: usize) -> f64 {
         let tally = self.tally(0..count);
         (tally.lost - self.baseline.expected(tally)) / (tally.packets + 1.0)
     }
@@ -191,14 +191,14 @@ impl Samples {
     }
 
     /// Returns whether the newest `count` samples have lost more than chance explains, and without a pause.
-    pub fn has_steady_loss(&self, count: usize) -> bool {
+    pub(crate) fn has_steady_loss(&self, count: usize) -> bool {
         let mut runs = (LOSS_RUN..=count).map(|end| self.tally(end - LOSS_RUN..end));
         self.baseline.is_exceeded(self.tally(0..count))
             && runs.all(|run| run.lost - 1.0 > STEADY_LOSS_FACTOR * self.baseline.expected(run))
     }
 
     /// Returns whether the delay is raised, but neither varies nor comes with loss, as somebody's queue would.
-    pub fn shows_longer_route(&self) -> bool {
+    pub(crate) fn shows_longer_route(&self) -> bool {
         let lowest = (1.0 - CONSTANT_SHARE) * self.peak(KEPT, |sample| sample.queue) - CONSTANT_WITHIN;
         self.all.iter().filter(|sample| sample.queued > 0.0 && sample.queue > lowest).count() == KEPT
             && !self.baseline.is_exceeded(self.tally(0..KEPT))
@@ -206,7 +206,7 @@ impl Samples {
 
     /// Returns how closely the path's rate has fallen whenever the other traffic rose, and the reverse. This correlation is near
     /// 1 if both fill one bottleneck, and near 0 if they only pass the same interface.
-    pub fn displacement(&self, end: End) -> f64 {
+    pub(crate) fn displacement(&self, end: End) -> f64 {
         if self.all.len() < COMPARED_MIN {
             return 0.0;
         }

@@ -54,16 +54,16 @@ pub(in crate::congestion) struct LossSignal {
 }
 
 impl LossSignal {
-    pub fn on_lost(&mut self, packets: u64) {
+    pub(crate) fn on_lost(&mut self, packets: u64) {
         self.lost_in_frame += packets;
     }
 
     /// Records that a packet that was declared lost has arrived after all.
-    pub fn on_late(&mut self) {
+    pub(crate) fn on_late(&mut self) {
         self.excess = (self.excess - 1.0).max(0.0);
     }
 
-    pub fn on_ack_frame(&mut self, delivered: u64) {
+    pub(crate) fn on_ack_frame(&mut self, delivered: u64) {
         let lost = std::mem::take(&mut self.lost_in_frame);
         self.latest.delivered += delivered as f64;
         self.latest.lost += lost as f64;
@@ -71,7 +71,7 @@ impl LossSignal {
     }
 
     /// Skips the loss test for the latest packets and resets the excess. If `is_background`, their loss counts as background.
-    pub fn skip(&mut self, is_background: bool) {
+    pub(crate) fn skip(&mut self, is_background: bool) {
         let latest = std::mem::take(&mut self.latest);
         self.excess = 0.0;
         self.run.add(latest);

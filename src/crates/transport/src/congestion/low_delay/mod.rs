@@ -144,7 +144,7 @@ struct Cut {
 
 impl LowDelay {
     /// `found` is the link's rate as far as BBR knows it, and `sent` the rate at which this sender's data arrives.
-    pub fn new(now: Mono, found: f64, sent: f64, rtt: f64, cross_traffic: CrossTraffic) -> Self {
+    pub(crate) fn new(now: Mono, found: f64, sent: f64, rtt: f64, cross_traffic: CrossTraffic) -> Self {
         let peers = f64::from(cross_traffic.peers.max(1));
         let rate = (START * sent.min(found).max((rtt / START_RTT).clamp(0.5, 1.0) * found / peers)).max(RATE_MIN);
         let starting_among = Some(peers);
@@ -152,7 +152,7 @@ impl LowDelay {
     }
 
     /// Divides the initial rate among peers that start at the same time, because each has measured the whole link for itself.
-    pub fn on_cross_traffic(&mut self, cross_traffic: CrossTraffic) {
+    pub(crate) fn on_cross_traffic(&mut self, cross_traffic: CrossTraffic) {
         // The total rate falls when a peer finishes. Forget its peak, so that `wastes_link` does not take that for an unused
         // link.
         if cross_traffic.peers < std::mem::replace(&mut self.peers, cross_traffic.peers) {
@@ -164,7 +164,7 @@ impl LowDelay {
         }
     }
 
-    pub fn limits(&self, reading: &Reading) -> Limits {
+    pub(crate) fn limits(&self, reading: &Reading) -> Limits {
         let rate = if self.is_draining { DRAIN_GAIN * self.rate } else { self.rate };
         let flight = WINDOW_GAIN * (reading.rtt + 2.0 * reading.rtt_deviation) + WINDOW_QUEUE;
         let window = self.rate * flight + 3.0 * PACKET_BYTES;
@@ -180,23 +180,23 @@ impl LowDelay {
     }
 
     /// Replaces the rate by one that is known to be low, so that it grows quickly from there.
-    pub fn set_rate(&mut self, rate: f64) {
+    pub(crate) fn set_rate(&mut self, rate: f64) {
         self.rate = rate.max(RATE_MIN);
         self.is_draining = false;
         self.grown = 1.4 * CYCLE;
     }
 
-    pub fn limit_rate(&mut self, most: f64) {
+    pub(crate) fn limit_rate(&mut self, most: f64) {
         self.rate = self.rate.min(most);
     }
 
     /// Stops draining once the queue should be empty. Returns true if it has just stopped, so that the caller updates the pacer.
-    pub fn ends_drain(&mut self, now: Mono) -> bool {
+    pub(crate) fn ends_drain(&mut self, now: Mono) -> bool {
         now >= self.settled_at && std::mem::take(&mut self.is_draining)
     }
 
     /// Returns whether other traffic, which does not slow down, takes whatever bandwidth this sender gives up.
-    pub fn is_contested(&self, cross_traffic: CrossTraffic, was_contested: bool) -> bool {
+    pub(crate) fn is_contested(&self, cross_traffic: CrossTraffic, was_contested: bool) -> bool {
         let has_fallen = self.rate <= (CONTESTED_FALL * self.contest.rate).max(RATE_MIN);
         let cuts = if was_contested { CONTESTED_CUTS / 2.0 } else { CONTESTED_CUTS };
         let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(cross_traffic);
@@ -205,12 +205,18 @@ impl LowDelay {
 
     /// Returns whether the peers together have cut their rates to a fraction of their recent peak while there is no call.
     /// That happens if the path's own delay keeps changing and is mistaken for a queue.
-    pub fn wastes_link(&self, cross_traffic: CrossTraffic) -> bool {
+    pub(crate) fn wastes_link(&self, cross_traffic: CrossTraffic) -> bool {
         let has_fallen = cross_traffic.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
         !cross_traffic.has_call && self.episode.cuts > 0.0 && has_fallen
     }
 
-    pub fn on_reading(&mut self, now: Mono, cross_traffic: CrossTraffic, one_way: &mut OneWay, loss: &mut LossSignal) {
+    pub(crate) fn on_reading(
+        &mut self,
+        now: Mono,
+        cross_traffic: CrossTraffic,
+        one_way: &mut OneWay,
+        loss: &mut LossSignal,
+    ) {
         let reading = one_way.reading();
         let has_queue = reading.queue > reading.tolerance + (PACKET_BYTES / self.rate).min(PACKET_TIME_MAX);
         let is_idle = reading.is_app_limited && reading.paced_rate < IDLE_BELOW * self.rate;

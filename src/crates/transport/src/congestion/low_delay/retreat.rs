@@ -15,17 +15,17 @@ pub(super) struct Retreat {
 }
 
 impl Retreat {
-    pub fn on_cut(&mut self, rate: f64, cross_traffic: CrossTraffic) {
+    pub(crate) fn on_cut(&mut self, rate: f64, cross_traffic: CrossTraffic) {
         *self = Self { cuts: self.cuts + 1.0, rate: self.rate.max(rate), total: self.total.max(cross_traffic.total()) };
     }
 
-    pub fn forgive(&mut self, cuts: f64) {
+    pub(crate) fn forgive(&mut self, cuts: f64) {
         *self = if cuts < self.cuts { Self { cuts: self.cuts - cuts, ..*self } } else { Self::default() };
     }
 
     /// Returns whether the total rate of all peers has fallen during these cuts, or there are no other peers. The sender's own
     /// rate cannot show that the link has room, because other peers may have taken what it gave up.
-    pub fn has_left_room(&self, cross_traffic: CrossTraffic) -> bool {
+    pub(crate) fn has_left_room(&self, cross_traffic: CrossTraffic) -> bool {
         cross_traffic.peers == 0 || cross_traffic.total() < TOTAL_FALL * self.total
     }
 }

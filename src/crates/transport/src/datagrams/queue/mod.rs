@@ -110,15 +110,15 @@ impl DatagramQueue {
             || !self.lost.is_empty()
     }
 
-    pub fn has_work(&self, now: Mono) -> bool {
+    pub(crate) fn has_work(&self, now: Mono) -> bool {
         self.has_packets() || self.protector.due().is_some_and(|(due, _)| due <= now)
     }
 
-    pub fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         self.load.held_since.is_some() && self.busy_flows() > 0
     }
 
-    pub fn is_overloaded(&self, now: Mono) -> bool {
+    pub(crate) fn is_overloaded(&self, now: Mono) -> bool {
         self.load.is_overloaded(now)
     }
 
@@ -133,7 +133,7 @@ impl DatagramQueue {
     }
 
     /// Drops unsent fragments and pending parity after an outage. If the path has new addresses (`is_new`), resets `load` too.
-    pub fn restart(&mut self, is_new: bool) {
+    pub(crate) fn restart(&mut self, is_new: bool) {
         self.fragments.clear();
         self.protector.clear();
         if is_new {
@@ -141,7 +141,7 @@ impl DatagramQueue {
         }
     }
 
-    pub fn on_stream_packet(&mut self, bytes: usize) {
+    pub(crate) fn on_stream_packet(&mut self, bytes: usize) {
         self.advance = (self.advance - bytes as isize).max(-(MTU_BYTES as isize));
     }
 }

@@ -277,8 +277,7 @@ impl Gate {
             return Err(TunnelRefusal::NoFlow.into());
         }
         let to = server_of(key);
-        if flow.snapshot != self.snapshots && self.forwarding.tunnel_service_for(peer, self.local, client, to).is_err()
-        {
+        if flow.snapshot != self.snapshots && self.forwarding.tunnel_service(peer, self.local, client, to).is_err() {
             return Err(TunnelRefusal::NoFlow.into());
         }
         if flow.snapshot != self.snapshots && self.forwarding.check_delivery(peer, Some(client), to).is_err() {
@@ -314,7 +313,7 @@ impl Gate {
             if header.part == Part::First {
                 self.freed = fragments.on_first(now, id, kind);
             } else if kind != Kind::Translated
-                && self.forwarding.tunnel_service_for(peer, self.local, header.source, to).is_ok()
+                && self.forwarding.tunnel_service(peer, self.local, header.source, to).is_ok()
             {
                 if header.len > usize::from(DEVICE_MTU) {
                     return Err(TunnelRefusal::TooBig.into());
@@ -399,7 +398,7 @@ impl Gate {
     fn admit(&mut self, peer: PeerId, packet: &[u8], header: &Header, now: Mono) -> Result<ServiceId, Stop> {
         let role = header.role(packet)?;
         let (mut client, mut to) = (header.source, destination(header, role));
-        let service = self.forwarding.tunnel_service_for(peer, self.local, client, to).map_err(reason_of)?;
+        let service = self.forwarding.tunnel_service(peer, self.local, client, to).map_err(reason_of)?;
         let own_port = matches!(role, Some(Role::Data { to, .. }) if (self.forbids)((header.dest, to).into()));
         if is_alias(header.dest) || own_port {
             return Err(Stop::Refused { reason: TunnelRefusal::ForbiddenDestination, service: Some((service, peer)) });

@@ -110,7 +110,7 @@ impl Gate {
     /// Enters an inherited flow in its table, or renews it there. Returns `None` if it matches no service.
     fn resume(&mut self, inherited: Inherited, now: Mono) -> Option<()> {
         let forwarding = &self.forwarding;
-        let service_for = |peer, client, key| forwarding.tunnel_service_for(peer, self.local, client, server_of(key));
+        let service_for = |peer, client, key| forwarding.tunnel_service(peer, self.local, client, server_of(key));
         let (key, peer, client, service, flows) = match inherited {
             Inherited::Local(key) => {
                 let route = select(forwarding, key.client, server_of(key))?;

@@ -42,7 +42,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub fn new(delay_ms: u64) -> Self {
+    pub(crate) fn new(delay_ms: u64) -> Self {
         let delay = Duration::from_millis(delay_ms);
         Self {
             delay,
@@ -57,7 +57,7 @@ impl Link {
             mtu_bytes: usize::MAX,
         }
     }
-    pub fn lossy(delay_ms: u64, loss: f64) -> Self {
+    pub(crate) fn lossy(delay_ms: u64, loss: f64) -> Self {
         Self { loss, ..Self::new(delay_ms) }
     }
     fn longest_wait(&self) -> Duration {
@@ -88,10 +88,10 @@ pub(super) struct Work {
 }
 
 impl Work {
-    pub fn new(send: Vec<u8>) -> Self {
+    pub(crate) fn new(send: Vec<u8>) -> Self {
         Self { send, read_max: usize::MAX, ..Self::default() }
     }
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.ended && self.end.is_some()
     }
 }
@@ -144,7 +144,7 @@ pub(super) fn pattern(length: usize, salt: u64) -> Vec<u8> {
 }
 
 impl World {
-    pub fn new(link: Link, seed: u8) -> Self {
+    pub(crate) fn new(link: Link, seed: u8) -> Self {
         let mut rng = Rng::from_seed([seed; 32]);
         let secrets = [1u8, 2].map(|n| StaticSecret::from([n; 32]));
         let keys = [0, 1].map(|i| x25519_dalek::PublicKey::from(&secrets[i]).to_bytes());
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Creates a simulation with an established session.
-    pub fn connected(link: Link, seed: u8) -> (Self, Handle) {
+    pub(crate) fn connected(link: Link, seed: u8) -> (Self, Handle) {
         let mut world = Self::new(link, seed);
         world.ends[0].set_addresses(world.now, vec![address(1)]);
         world.ends[0].set_wanted(world.now, true);
@@ -197,7 +197,7 @@ impl World {
         (world, handle)
     }
 
-    pub fn open(&mut self, handle: Handle, send: Vec<u8>, answer: Vec<u8>) -> StreamId {
+    pub(crate) fn open(&mut self, handle: Handle, send: Vec<u8>, answer: Vec<u8>) -> StreamId {
         let now = self.now;
         let stream = self.ends[0].multiplexer(handle).unwrap().open(now).unwrap();
         self.work[0].insert((handle, stream), Work::new(send));
@@ -205,11 +205,11 @@ impl World {
         stream
     }
 
-    pub fn trace(&self) -> [u8; 32] {
+    pub(crate) fn trace(&self) -> [u8; 32] {
         self.trace.clone().finalize().into()
     }
 
-    pub fn run_until(&mut self, limit: Duration, mut holds: impl FnMut(&mut Self) -> bool) {
+    pub(crate) fn run_until(&mut self, limit: Duration, mut holds: impl FnMut(&mut Self) -> bool) {
         let end = self.now + limit;
         while !holds(self) {
             assert!(self.now < end, "the condition did not hold within {limit:?} of virtual time");
@@ -217,7 +217,7 @@ impl World {
         }
     }
 
-    pub fn run_for(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.step(end);
@@ -253,7 +253,7 @@ impl World {
         }
     }
 
-    pub fn deliver(&mut self, datagram: &Datagram) {
+    pub(crate) fn deliver(&mut self, datagram: &Datagram) {
         self.trace.update(self.now.since_start().as_nanos().to_be_bytes());
         self.trace.update(&datagram.bytes);
         let (Datagram { to, bytes }, now) = (datagram, self.now);
@@ -368,7 +368,7 @@ impl World {
         }
     }
 
-    pub fn all_done(&self) -> bool {
+    pub(crate) fn all_done(&self) -> bool {
         self.work.iter().all(|side| side.values().all(Work::is_done))
     }
 }

@@ -72,25 +72,25 @@ fn earlier(now: Mono, by: Duration) -> Mono {
 }
 
 impl Validated {
-    pub fn named_slot(&self) -> Option<u8> {
+    pub(crate) fn named_slot(&self) -> Option<u8> {
         self.slots.map(|(own, _)| own).filter(|slot| *slot != UNNAMED)
     }
 
     /// Returns when several pings will have gone unanswered too, so that the path counts as silent.
-    pub fn silent_at(&self) -> Option<Mono> {
+    pub(crate) fn silent_at(&self) -> Option<Mono> {
         let patience = if self.is_open { SILENT_AFTER + self.figures.round_trip } else { Duration::ZERO };
         Some(self.silence?.since + patience)
     }
 
-    pub fn works(&self, now: Mono) -> bool {
+    pub(crate) fn works(&self, now: Mono) -> bool {
         self.silent_at().is_none_or(|at| now < at)
     }
 
-    pub fn suspect(&mut self, since: Mono) {
+    pub(crate) fn suspect(&mut self, since: Mono) {
         self.silence = Some(Silence { since, last_acked: self.figures.last_acked });
     }
 
-    pub fn ping(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn ping(&mut self, cx: &mut Context<'_>) {
         self.pinged_at = cx.now;
         cx.multiplexer.ping_path(self.id);
     }
@@ -116,7 +116,7 @@ impl Validated {
         heard + pause + pause / 32 * turn
     }
 
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.duty.takes_streams || self.duty.takes_datagrams
     }
 }
@@ -165,7 +165,7 @@ impl Paths {
         self.messages.extend(others.map(|other| (other.path.into(), Message::Suspect(id))));
     }
 
-    pub fn on_suspect(&mut self, cx: &mut Context<'_>, id: PathId) {
+    pub(crate) fn on_suspect(&mut self, cx: &mut Context<'_>, id: PathId) {
         let working = self.all.iter_mut().find(|known| known.id == id && known.silence.is_none());
         let Some((known, figures)) = working.zip(cx.multiplexer.figures(id)) else { return };
         if cx.now - figures.last_heard >= ACK_GAP {
@@ -204,14 +204,14 @@ impl Paths {
     }
 
     /// Pings the paths on which no acknowledgement is overdue, and returns whether any path still counts as working.
-    pub fn ping_working(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn ping_working(&mut self, cx: &mut Context<'_>) -> bool {
         self.all.iter_mut().filter(|known| known.silence.is_none()).for_each(|known| known.ping(cx));
         self.working(cx.now).next().is_some()
     }
 
     /// Returns the path on which to relay a datagram of another session. Relayed datagrams are not acknowledged, so this also
     /// pings the path to notice a failure.
-    pub fn path_for_relaying(&mut self, cx: &mut Context<'_>) -> Option<Path> {
+    pub(crate) fn path_for_relaying(&mut self, cx: &mut Context<'_>) -> Option<Path> {
         self.relayed_at = Some(cx.now);
         let known = self.all.iter_mut().find(|known| Some(known.id) == self.preferred && known.slots.is_some())?;
         if cx.now - known.pinged_at >= PING_INTERVAL {
@@ -220,7 +220,7 @@ impl Paths {
         Some(known.path)
     }
 
-    pub fn close_where(&mut self, cx: &mut Context<'_>, reason: &'static str, is_lost: impl Fn(Path) -> bool) {
+    pub(crate) fn close_where(&mut self, cx: &mut Context<'_>, reason: &'static str, is_lost: impl Fn(Path) -> bool) {
         for known in self.all.iter_mut().filter(|known| known.is_open) {
             known.alternative.take_if(|(path, _)| is_lost(*path));
             if is_lost(known.path) {

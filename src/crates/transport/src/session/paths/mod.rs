@@ -124,7 +124,7 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    pub fn handle_timeout(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
         self.began.get_or_insert(cx.now);
         let used_at = cx.multiplexer.last_data().max(self.relayed_at);
         self.traffic =
@@ -151,7 +151,7 @@ impl Paths {
         self.check_at = check.next;
     }
 
-    pub fn poll_timeout(&self, multiplexer: &Multiplexer) -> Option<Mono> {
+    pub(crate) fn poll_timeout(&self, multiplexer: &Multiplexer) -> Option<Mono> {
         if !self.messages.is_empty() || !self.initiations.is_empty() {
             return Some(Mono::default());
         }
@@ -161,24 +161,24 @@ impl Paths {
         overdue.chain([self.check_at, self.review_at]).min()
     }
 
-    pub fn poll_message(&mut self) -> Option<(Transmit, Message<'static>)> {
+    pub(crate) fn poll_message(&mut self) -> Option<(Transmit, Message<'static>)> {
         self.messages.pop_front()
     }
 
     /// Returns the next path on which to start a handshake.
-    pub fn poll_initiation(&mut self) -> Option<Path> {
+    pub(crate) fn poll_initiation(&mut self) -> Option<Path> {
         self.initiations.pop_front()
     }
 
-    pub fn rekey(&mut self) {
+    pub(crate) fn rekey(&mut self) {
         self.initiations.extend(self.preferred());
     }
 
-    pub fn review_soon(&mut self) {
+    pub(crate) fn review_soon(&mut self) {
         self.review_at = Mono::default();
     }
 
-    pub fn on_established(&mut self, now: Mono, facts: &Facts) {
+    pub(crate) fn on_established(&mut self, now: Mono, facts: &Facts) {
         self.established = Some(now);
         self.initiations.clear();
         self.search = Search::default();
@@ -186,11 +186,11 @@ impl Paths {
         self.review_soon();
     }
 
-    pub fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.began.is_some()
     }
 
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.is_busy
     }
 
@@ -204,12 +204,12 @@ impl Paths {
     }
 
     /// Returns whether a reload has replaced the peer's process.
-    pub fn is_left(&self) -> bool {
+    pub(crate) fn is_left(&self) -> bool {
         self.peer.is_leaving
     }
 
     /// Returns whether neither end needs the session. `is_replaced` says that this end has another for new traffic.
-    pub fn is_unneeded(&self, is_replaced: bool) -> bool {
+    pub(crate) fn is_unneeded(&self, is_replaced: bool) -> bool {
         (is_replaced || !self.own.is_needed) && !self.peer.is_needed && self.peer.version > 0
     }
 
@@ -217,15 +217,15 @@ impl Paths {
         self.all.iter().find(|known| known.id == id)
     }
 
-    pub fn path_of(&self, id: PathId) -> Option<Path> {
+    pub(crate) fn path_of(&self, id: PathId) -> Option<Path> {
         self.get(id).map(|known| known.path)
     }
 
-    pub fn preferred(&self) -> Option<Path> {
+    pub(crate) fn preferred(&self) -> Option<Path> {
         self.path_of(self.preferred?)
     }
 
-    pub fn open_paths(&self) -> impl Iterator<Item = Path> {
+    pub(crate) fn open_paths(&self) -> impl Iterator<Item = Path> {
         self.all.iter().filter(|known| known.is_open).map(|known| known.path)
     }
 

@@ -47,7 +47,7 @@ pub(super) struct Quality {
 }
 
 impl Quality {
-    pub fn hold_down(&self) -> Duration {
+    pub(crate) fn hold_down(&self) -> Duration {
         self.failures
             .checked_sub(1)
             .map_or(Duration::ZERO, |more| (HOLD_DOWN * 3u32.pow(more.min(4))).min(HOLD_DOWN_MAX))
@@ -91,7 +91,7 @@ impl Quality {
 }
 
 impl Paths {
-    pub fn on_all_sent(&mut self, multiplexer: &Multiplexer) {
+    pub(crate) fn on_all_sent(&mut self, multiplexer: &Multiplexer) {
         for known in &mut self.all {
             let quality = &mut known.quality;
             quality.is_full = multiplexer.figures(known.id).is_some_and(|figures| figures.is_full);

@@ -60,16 +60,16 @@ impl Paths {
         latest.max(self.began).filter(|_| !self.working(now).any(|known| counts(&known)))
     }
 
-    pub fn silence(&self, now: Mono) -> Option<Duration> {
+    pub(crate) fn silence(&self, now: Mono) -> Option<Duration> {
         self.silent_since(now, |_| true).map(|since| now - since)
     }
 
     /// Takes over the start of the silence from a session that has ended, so that the reported outage does not restart at zero.
-    pub fn inherit_silence(&mut self, ended: &Self) {
+    pub(crate) fn inherit_silence(&mut self, ended: &Self) {
         self.began = ended.all.iter().filter_map(|known| Some(known.silence?.since)).max().max(ended.began);
     }
 
-    pub fn report(&self, now: Mono, multiplexer: &Multiplexer) -> SessionReport {
+    pub(crate) fn report(&self, now: Mono, multiplexer: &Multiplexer) -> SessionReport {
         let mut sorted: Vec<_> = self.all.iter().collect();
         sorted.sort_by_key(|known| (Some(known.id) != self.preferred, known.duty.rank));
         let describe = |known: &Validated| {
@@ -117,7 +117,7 @@ impl Paths {
         }
     }
 
-    pub fn remembered(&self, multiplexer: &Multiplexer) -> impl Iterator<Item = Remembered> + Clone {
+    pub(crate) fn remembered(&self, multiplexer: &Multiplexer) -> impl Iterator<Item = Remembered> + Clone {
         self.all.iter().filter_map(|known| {
             let rate = multiplexer.figures(known.id).and_then(|figures| figures.saved_rate);
             Some(Remembered { slot: known.named_slot(), remote: known.path.remote()?, rate })
@@ -125,7 +125,7 @@ impl Paths {
     }
 
     /// Returns the packets delivered and lost since the last call. The path inside TCP is left out, because TCP hides its loss.
-    pub fn take_losses(&mut self, multiplexer: &Multiplexer) -> Usage {
+    pub(crate) fn take_losses(&mut self, multiplexer: &Multiplexer) -> Usage {
         let (all, hidden) =
             (multiplexer.packet_counts(), multiplexer.figures(TCP).map(|f| f.counts).unwrap_or_default());
         self.losses.advance(all.settled.saturating_sub(hidden.settled), all.lost.saturating_sub(hidden.lost))

@@ -63,12 +63,12 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub fn repeat_now(&mut self) {
+    pub(crate) fn repeat_now(&mut self) {
         self.by_slot.iter_mut().chain([&mut self.relays]).flatten().for_each(|schedule| schedule.last_round = None);
     }
 
     /// Returns since when a path through a slot has been missing.
-    pub fn since(&self, slot: u8) -> Option<Mono> {
+    pub(crate) fn since(&self, slot: u8) -> Option<Mono> {
         self.by_slot.get(usize::from(slot))?.map(|schedule| schedule.since)
     }
 }
@@ -97,7 +97,7 @@ fn start_round(
 
 impl Paths {
     /// Ends the backoff and tests the paths, because an address or a relay has changed.
-    pub fn on_new_candidates(&mut self) {
+    pub(crate) fn on_new_candidates(&mut self) {
         self.search.has_news = true;
         self.review_soon();
     }
@@ -142,7 +142,7 @@ impl Paths {
     }
 
     /// Returns whether the search has been given up. The session keeps its keys, because the peer may still have a stream in it.
-    pub fn is_abandoned(&self, cx: &Context<'_>) -> bool {
+    pub(crate) fn is_abandoned(&self, cx: &Context<'_>) -> bool {
         let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.streams.count() > 0;
         !cx.facts.is_wanted && !is_awaited && self.silence(cx.now) >= Some(ABANDONED_AFTER)
     }

@@ -51,17 +51,17 @@ pub(super) struct Traversal {
 }
 
 impl Traversal {
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         self.step = Step::Open;
     }
 
-    pub fn observed(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn observed(&self) -> impl Iterator<Item = SocketAddr> {
         self.spares.iter().flatten().flat_map(|spare| spare.observed).flatten()
     }
 
     /// Returns the spare port of a slot, and creates one if there is none or the old one has failed for too long. `failing_for`
     /// is the age of the search, if no path through the slot works.
-    pub fn spare(&mut self, cx: &mut Context<'_>, slot: u8, failing_for: Option<Duration>) -> LocalPort {
+    pub(crate) fn spare(&mut self, cx: &mut Context<'_>, slot: u8, failing_for: Option<Duration>) -> LocalPort {
         // While a relay works, ports are replaced ever more rarely, because each new port starts another attempt at NAT
         // traversal.
         let longest = if self.relay.is_some() { Duration::MAX } else { SPARE_LIFE_MAX };
@@ -76,7 +76,7 @@ impl Traversal {
 }
 
 impl Paths {
-    pub fn on_observed(&mut self, number: u64, address: SocketAddr) {
+    pub(crate) fn on_observed(&mut self, number: u64, address: SocketAddr) {
         let spare = self.traversal.spares.iter_mut().flatten().find(|spare| spare.number == number);
         if spare.is_some_and(|spare| spare.observed[usize::from(address.is_ipv6())].replace(address) != Some(address)) {
             self.traversal.start();

@@ -130,16 +130,16 @@ impl Paths {
         self.review_soon();
     }
 
-    pub fn on_handshake(&mut self, cx: &mut Context<'_>, path: Path) {
+    pub(crate) fn on_handshake(&mut self, cx: &mut Context<'_>, path: Path) {
         self.challenge(cx, path.into(), Purpose::Search);
     }
 
-    pub fn echo(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+    pub(crate) fn echo(&mut self, cx: &mut Context<'_>) -> Option<u64> {
         self.challenge(cx, self.preferred()?.into(), Purpose::Echo)
     }
 
     /// Asks the peer at which address it sees a spare port, in each address family.
-    pub fn observe(&mut self, cx: &mut Context<'_>, asker: PeerId, slot: u8, spare: u64) {
+    pub(crate) fn observe(&mut self, cx: &mut Context<'_>, asker: PeerId, slot: u8, spare: u64) {
         let working = self.all.iter().filter(|known| known.works(cx.now)).filter_map(|known| known.path.remote());
         let remotes = working.chain(cx.facts.addresses.iter().copied());
         let first = |is_ipv4| {
@@ -151,7 +151,14 @@ impl Paths {
         }
     }
 
-    pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool, bytes: usize) {
+    pub(crate) fn on_challenge(
+        &mut self,
+        cx: &mut Context<'_>,
+        arrival: Path,
+        probe: Probe,
+        is_search: bool,
+        bytes: usize,
+    ) {
         let Some(slot) = cx.facts.slot_of(arrival) else { return };
         let (id, token) = (id_of(cx, arrival, (slot, probe.slot)), probe.token);
         self.on_probe(cx, probe);
@@ -178,7 +185,7 @@ impl Paths {
     }
 
     /// Handles the packet with the highest number so far on a path. If it came from a new address, that address is challenged.
-    pub fn on_packet(&mut self, cx: &mut Context<'_>, id: PathId, arrival: Path) {
+    pub(crate) fn on_packet(&mut self, cx: &mut Context<'_>, id: PathId, arrival: Path) {
         let Some(known) = self.all.iter_mut().find(|known| known.id == id && known.is_open) else {
             return self.reply(cx, id, arrival);
         };
@@ -218,7 +225,7 @@ impl Paths {
         }
     }
 
-    pub fn on_response(&mut self, cx: &mut Context<'_>, probe: Probe, observed: Option<SocketAddr>) {
+    pub(crate) fn on_response(&mut self, cx: &mut Context<'_>, probe: Probe, observed: Option<SocketAddr>) {
         let (at, peer_slot) = (self.challenges.iter().position(|sent| sent.token == probe.token), probe.slot);
         self.on_probe(cx, probe);
         let Some(Challenge { token, path, at, purpose }) = at.and_then(|at| self.challenges.remove(at)) else { return };

@@ -30,7 +30,7 @@ pub(super) struct Consent {
 }
 
 impl Consent {
-    pub fn renew(&mut self, now: Mono) {
+    pub(crate) fn renew(&mut self, now: Mono) {
         self.until = now + CONSENT_LASTS;
     }
 

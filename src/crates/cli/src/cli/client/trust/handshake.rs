@@ -10,7 +10,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Runs the handshake, and returns the stream with the identity key that the agent has proved to own. The key is `None`
 /// if the agent is not bootstrapped. The caller must decide whether it trusts the key before it writes to the stream.
-pub async fn handshake(tcp: TcpStream) -> io::Result<(TlsStream<TcpStream>, Option<PublicKey>)> {
+pub(crate) async fn handshake(tcp: TcpStream) -> io::Result<(TlsStream<TcpStream>, Option<PublicKey>)> {
     let provider = default_provider();
     let verifier = proof_of_possession(&provider);
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))

@@ -6,8 +6,8 @@ mod policy;
 mod restricted;
 mod unrecorded_issuer;
 
-pub use policy::Purpose;
-pub use restricted::AGENT_RESTRICTED;
+pub(crate) use policy::Purpose;
+pub(crate) use restricted::AGENT_RESTRICTED;
 
 use super::{
     ApiRequest, Client,
@@ -48,7 +48,7 @@ enum Reached {
 
 /// What one command knows about the keys of agents.
 #[derive(Clone, Default)]
-pub struct Trust {
+pub(crate) struct Trust {
     pub config: Config,
     config_path: Option<PathBuf>,
     /// The value of `--agent-key`, which replaces the pins.
@@ -73,7 +73,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    pub fn new(globals: &Globals, config: &Config, config_path: Option<PathBuf>) -> Self {
+    pub(crate) fn new(globals: &Globals, config: &Config, config_path: Option<PathBuf>) -> Self {
         let listed = config.clusters.values().flat_map(|cluster| &cluster.peers).flat_map(PeerEntry::address_texts);
         let urls = listed.map(String::as_str).chain(given(&globals.url));
         Self {
@@ -88,21 +88,21 @@ impl Trust {
     }
 
     /// Returns the trust for a client of other agents than the selected one, to which `--agent-key` does not apply.
-    pub fn for_other_agents(&self, is_pinning: bool) -> Self {
+    pub(crate) fn for_other_agents(&self, is_pinning: bool) -> Self {
         Self { expected_key: None, is_pinning, reached: RefCell::default(), ..self.clone() }
     }
 
     /// Returns the trust for a client that sends any credential to an agent that this command has already accepted.
-    pub fn for_same_agents(&self) -> Self {
+    pub(crate) fn for_same_agents(&self) -> Self {
         Self { reached: self.reached.clone(), claimed: self.claimed.clone(), ..Self::default() }
     }
 
-    pub fn uses_tls(&self, agent: &Endpoint) -> bool {
+    pub(crate) fn uses_tls(&self, agent: &Endpoint) -> bool {
         matches!(self.reached.borrow().get(agent), Some(Reached::Tls(_)))
     }
 
     /// Returns the key that the agent has proved to this command.
-    pub fn key_of(&self, agent: &Endpoint) -> Option<PublicKey> {
+    pub(crate) fn key_of(&self, agent: &Endpoint) -> Option<PublicKey> {
         match self.reached.borrow().get(agent)? {
             Reached::Tls(key) => *key,
             Reached::Plain => None,
@@ -110,7 +110,7 @@ impl Trust {
     }
 
     /// Accepts the key that an agent created in its bootstrap, provided that the response came over TLS.
-    pub fn note_bootstrap(&self, agent: &Endpoint, made: &Bootstrapped) {
+    pub(crate) fn note_bootstrap(&self, agent: &Endpoint, made: &Bootstrapped) {
         let peer_id = made.peer_id.clone().unwrap_or_default();
         self.note_issued(made.client_id.as_deref().unwrap_or_default(), restricted_id(&peer_id));
         self.claimed.borrow_mut().insert(agent.clone(), peer_id.clone());
@@ -122,14 +122,14 @@ impl Trust {
 
     /// Warns if a bootstrap or a login has reached another host in plain HTTP. It is called only after a success,
     /// because scripts read the first line of a failure.
-    pub async fn warn_if_unencrypted(&self, agent: &Endpoint, log: Log) {
+    pub(crate) async fn warn_if_unencrypted(&self, agent: &Endpoint, log: Log) {
         if !self.uses_tls(agent) && !is_loopback(agent) && !is_of_this_host(agent).await {
             self.warn_once(agent, log, UNENCRYPTED);
         }
     }
 
     /// Opens a connection on which `request` may be sent to `agent`. Each step takes at most `limit`.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         agent: &Endpoint,
         request: &PreparedRequest,
@@ -243,7 +243,7 @@ impl Trust {
 
     /// Returns the id of the agent according to the pins or the administrators of a cluster in the config file. It fails
     /// if the administrators do not know the agent's key, and returns `None` if none of them can be asked.
-    pub async fn id_in(
+    pub(crate) async fn id_in(
         &self,
         cluster_key: &str,
         agent: &Endpoint,
@@ -341,7 +341,7 @@ const COMPARE_HINT: &str = "compare it with the key that `arctic cluster identit
 
 /// Returns whether an entry in an agent's peer list is a member of the cluster. A peer that is only discovered and not
 /// yet trusted is recognized by its missing `self_name`, the name that a member publishes for itself.
-pub fn is_member(row: &Peer) -> bool {
+pub(crate) fn is_member(row: &Peer) -> bool {
     row.self_name.is_some()
 }
 

@@ -5,7 +5,7 @@ use arctic_core::model::Endpoint;
 
 /// The facts about a request that decide how it must be protected.
 #[derive(Clone, Copy, Default)]
-pub struct Purpose<'a> {
+pub(crate) struct Purpose<'a> {
     /// Whether the request needs no credential, as a health check or a bootstrap.
     pub is_public: bool,
     /// The credential that authenticates the request, directly or through its access token.
@@ -14,7 +14,7 @@ pub struct Purpose<'a> {
     pub is_failover: bool,
 }
 
-pub enum Requirement<'a> {
+pub(crate) enum Requirement<'a> {
     /// The agent must own a key that is pinned for the cluster with this key in the config file. The module
     /// `restricted` then decides what a restricted member may get.
     Member(&'a str, &'a ClusterEntry),
@@ -25,7 +25,7 @@ pub enum Requirement<'a> {
 }
 
 /// `is_local` says that the agent runs on this host, and `is_pinning` that the command is one that pins keys.
-pub fn requirement<'a>(
+pub(crate) fn requirement<'a>(
     config: &'a Config,
     agent: &Endpoint,
     purpose: Purpose<'_>,

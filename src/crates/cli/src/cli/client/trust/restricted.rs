@@ -14,16 +14,16 @@ use crate::cli::{
 use arctic_core::model::{Endpoint, PeerId, PublicKey};
 use hyper::header::AUTHORIZATION;
 
-pub const AGENT_RESTRICTED: &str = "AGENT_RESTRICTED";
+pub(crate) const AGENT_RESTRICTED: &str = "AGENT_RESTRICTED";
 
 impl Trust {
     /// Returns the restricted member that this command has met at an address.
-    pub fn restricted_at(&self, agent: &Endpoint) -> Option<PeerId> {
+    pub(crate) fn restricted_at(&self, agent: &Endpoint) -> Option<PeerId> {
         self.restricted.borrow().get(agent).copied()
     }
 
     /// Lets a credential that a restricted member has just issued go back to that member.
-    pub fn note_issued(&self, client_id: &str, issuer: Option<PeerId>) {
+    pub(crate) fn note_issued(&self, client_id: &str, issuer: Option<PeerId>) {
         self.issued.borrow_mut().extend(issuer.map(|issuer| (client_id.to_owned(), issuer)));
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 impl Trust {
     /// Settles who issued the credential of a cluster, and records the result. While that is unknown, the credential
     /// counts as an administrator's.
-    pub async fn settle_issuer(&mut self, cluster_key: &str, limit: Duration, log: Log) {
+    pub(crate) async fn settle_issuer(&mut self, cluster_key: &str, limit: Duration, log: Log) {
         let Some(entry) = self.config.clusters.get(cluster_key).filter(|entry| entry.restricted_issuer().is_none())
         else {
             return;

@@ -14,7 +14,7 @@ use arctic_linux::{HostClaim, LinuxKernel};
 use arctic_node::{Config, install_stored_guards};
 use serde_json::json;
 
-pub async fn guard(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn guard(globals: &Globals) -> Result<(), CliError> {
     refuse_other_targets(globals)?;
     let (view, log) = output_of(globals)?;
     let settings = Settings::for_guard()?;

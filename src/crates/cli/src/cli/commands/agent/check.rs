@@ -98,7 +98,7 @@ impl Line {
     }
 }
 
-pub async fn run(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
     let (view, _) = output_of(globals)?;
     let lines = examine(&globals.trust_roots).await;
     if view.is_structured() {
@@ -116,13 +116,13 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Runs the host checks that `arctic doctor` shows when no agent is running.
-pub async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
+pub(crate) async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
     examine(roots).await.iter().filter_map(Line::check).collect()
 }
 
 /// Checks the agent settings on this host for `arctic doctor`. The CLI does this itself, because an agent that has not
 /// joined a cluster cannot run its own checks.
-pub fn settings_checks() -> Vec<Check> {
+pub(crate) fn settings_checks() -> Vec<Check> {
     Settings::in_force().iter().flat_map(settings).filter_map(|line| line.check()).collect()
 }
 
@@ -284,7 +284,7 @@ fn program_made() -> UnixTime {
 }
 
 /// Fails if the clock has evidently not been set, as after the boot of a host that has no battery for it.
-pub fn require_clock() -> Result<(), CliError> {
+pub(crate) fn require_clock() -> Result<(), CliError> {
     let now = SystemClock::new().unix();
     if now >= EARLIEST_BUILD {
         return Ok(());

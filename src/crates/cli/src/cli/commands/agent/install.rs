@@ -43,7 +43,7 @@ const SERVICE_SCRIPT: &str = "/etc/init.d/arctic";
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/arctic.service";
 
 /// The agent's settings: the settings file and the configuration parsed from it.
-pub struct Settings {
+pub(crate) struct Settings {
     pub file: SettingsFile,
     /// The agent's configuration as parsed from its settings file, in which each invalid setting has its default value.
     pub config: Config,
@@ -51,7 +51,7 @@ pub struct Settings {
     pub invalid: Vec<ConfigError>,
 }
 
-pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
+pub(crate) fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(NEW_PACKAGE)?;
@@ -105,7 +105,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
     Ok(())
 }
 
-pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliError> {
+pub(crate) async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliError> {
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(NEW_PACKAGE)?;
@@ -195,7 +195,7 @@ fn shown(connections: Option<u64>) -> String {
     connections.map_or_else(|| "an unknown number of".to_owned(), |n| n.to_string())
 }
 
-pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
+pub(crate) async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     let (view, log) = output_of(globals)?;
     needs_systemd_and_root()?;
     not_packaged(if purge {
@@ -250,7 +250,7 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
 }
 
 /// Runs `work` while the systemd service is stopped. If the service was running, starts it again afterwards.
-pub fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
+pub(crate) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
     let runs = sd_notify::booted().unwrap_or(false) && systemctl(&["is-active", SERVICE]).is_ok();
     if runs {
         systemctl(&["stop", SERVICE])?;
@@ -264,7 +264,7 @@ pub fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T,
 
 /// Runs `arctic agent clear` for the package removal scripts: clears the agent's kernel state and prints the paths that
 /// a purge must delete.
-pub async fn clear(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn clear(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::of_file()?;
     settings.warn(Log::new(globals, None));
     let made = settings.made().into_iter().map(|path| path.display().to_string());
@@ -275,7 +275,7 @@ pub async fn clear(globals: &Globals) -> Result<(), CliError> {
 
 /// Runs `arctic agent prepare` for the systemd unit and the packages. An invalid setting causes a warning, not a
 /// failure.
-pub fn prepare(globals: &Globals) -> Result<(), CliError> {
+pub(crate) fn prepare(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::in_force()?;
     settings.warn(Log::new(globals, None));
     service_user::prepare(&settings.config)?;
@@ -284,12 +284,12 @@ pub fn prepare(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Returns the configuration that an agent would use if it started now, with defaults in place of invalid settings.
-pub fn settings_in_force() -> Result<Config, CliError> {
+pub(crate) fn settings_in_force() -> Result<Config, CliError> {
     Ok(Settings::in_force()?.config)
 }
 
 /// Returns a shell command that applies `setting`, given as `NAME=VALUE`, to the local agent.
-pub fn command_to_set(setting: &str) -> String {
+pub(crate) fn command_to_set(setting: &str) -> String {
     let name = setting.split('=').next().unwrap_or_default();
     let edit = format!("sed -i '/^{name}=/d' {SETTINGS} && echo {setting} >>{SETTINGS}");
     if is_supervised() {
@@ -304,7 +304,7 @@ pub fn command_to_set(setting: &str) -> String {
 }
 
 /// Returns the shell command that starts an agent on this host.
-pub fn command_to_start() -> &'static str {
+pub(crate) fn command_to_start() -> &'static str {
     if is_supervised() {
         if Path::new(SERVICE_SCRIPT).exists() { "/etc/init.d/arctic start" } else { "arctic agent supervise" }
     } else if is_installed() {
@@ -317,7 +317,7 @@ pub fn command_to_start() -> &'static str {
 }
 
 /// Returns whether this host runs the agent with `arctic agent supervise`.
-pub fn is_supervised() -> bool {
+pub(crate) fn is_supervised() -> bool {
     let has_script = || fs::read_to_string(SERVICE_SCRIPT).is_ok_and(|script| script.contains("agent supervise"));
     !sd_notify::booted().unwrap_or(false) && (daemon::supervisor::is_in_use() || has_script())
 }
@@ -339,7 +339,7 @@ fn settings_file() -> Result<SettingsFile, CliError> {
 }
 
 /// Returns the settings file in a form that is safe to share, with only the lines that set known agent settings.
-pub fn settings_shown() -> Result<String, CliError> {
+pub(crate) fn settings_shown() -> Result<String, CliError> {
     let file = settings_file()?;
     // Show only the first line of a value, because an unclosed quote makes the following lines part of it.
     let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
@@ -350,14 +350,14 @@ impl Settings {
     /// Returns the settings that an agent would use if it started now. For an installed service, the variables of the
     /// operator's shell are ignored: the service never sees them, and `DATA_DIR` or `LOG_LEVEL` may be meant for
     /// another program.
-    pub fn in_force() -> Result<Self, CliError> {
+    pub(crate) fn in_force() -> Result<Self, CliError> {
         let environment_counts = !is_installed() || is_run_by_unit();
         Ok(Self::new(settings_file()?, |name| std::env::var(name).ok().filter(|_| environment_counts)))
     }
 
     /// Like [`Self::in_force`], but does not need the file in the boot unit. That unit's user may be unable to read it,
     /// and gets its content from systemd.
-    pub fn for_guard() -> Result<Self, CliError> {
+    pub(crate) fn for_guard() -> Result<Self, CliError> {
         if is_run_by_unit() {
             return Ok(Self::new(SettingsFile::parse(vec![]), |name| std::env::var(name).ok()));
         }
@@ -387,7 +387,7 @@ impl Settings {
         }
     }
 
-    pub fn warn(&self, log: Log) {
+    pub(crate) fn warn(&self, log: Log) {
         self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
     }
 

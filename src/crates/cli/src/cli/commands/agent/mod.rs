@@ -2,7 +2,7 @@
 
 pub(super) mod boot_guard;
 pub(super) mod check;
-pub mod install;
+pub(crate) mod install;
 pub(super) mod running;
 mod service_user;
-pub mod systemd;
+pub(crate) mod systemd;

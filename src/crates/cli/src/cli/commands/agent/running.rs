@@ -34,7 +34,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The running systemd service whose binary is about to be replaced.
-pub struct Running {
+pub(crate) struct Running {
     /// The control connection to the agent that an upgrade replaces, if that agent can drain instead of stopping.
     drainable: Option<Other>,
     /// The number of connections that the upgrade closes, or `None` if the agent does not report it.
@@ -43,7 +43,7 @@ pub struct Running {
 
 impl Running {
     /// Inspects the running agent. Fails if a new agent with the settings in `config` could not take over from it.
-    pub async fn find(globals: &Globals, config: &Config) -> Result<Self, CliError> {
+    pub(crate) async fn find(globals: &Globals, config: &Config) -> Result<Self, CliError> {
         if let Some(mut other) = reloadable_agent()
             && let Ok(state) = other.state().await
         {
@@ -54,7 +54,7 @@ impl Running {
     }
 
     /// Makes the running agent drain or stop, so that it releases its data directory.
-    pub async fn halt(&mut self) -> Result<(), CliError> {
+    pub(crate) async fn halt(&mut self) -> Result<(), CliError> {
         match &mut self.drainable {
             Some(other) => other.retire().await.map_err(|e| failed("the running agent", &e)),
             None => started(systemctl(&["stop", SERVICE])),
@@ -62,7 +62,7 @@ impl Running {
     }
 
     /// Starts the installed arctic binary as the systemd service, by a reload if possible.
-    pub fn begin(&self) -> Result<(), CliError> {
+    pub(crate) fn begin(&self) -> Result<(), CliError> {
         if self.drainable.is_none() {
             return started(systemctl(&["start", SERVICE]));
         }
@@ -70,7 +70,7 @@ impl Running {
     }
 
     /// Stops systemd's attempts to restart a binary that failed to start.
-    pub fn give_up(&self) {
+    pub(crate) fn give_up(&self) {
         if self.drainable.is_none() {
             drop(systemctl(&["stop", SERVICE]));
         }
@@ -78,7 +78,7 @@ impl Running {
 }
 
 /// Connects to the systemd service's agent, if it is running and supports a reload.
-pub fn reloadable_agent() -> Option<Other> {
+pub(crate) fn reloadable_agent() -> Option<Other> {
     let pid = property("MainPID")?.parse().ok().filter(|_| property("CanReload").as_deref() == Some("yes"))?;
     Other::reach(pid).ok()
 }
@@ -104,7 +104,7 @@ async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     Some(of_services.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
 }
 
-pub async fn supervise(globals: &Globals, to_syslog: bool) -> Result<(), CliError> {
+pub(crate) async fn supervise(globals: &Globals, to_syslog: bool) -> Result<(), CliError> {
     refuse_other_targets(globals)?;
     supervisor::run(to_syslog).await.map_err(host_unfit)
 }
@@ -113,7 +113,7 @@ fn host_unfit(reason: impl ToString) -> CliError {
     CliError::new(Exit::General, "HOST_UNFIT", reason.to_string()).with_hint("arctic agent check")
 }
 
-pub fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
+pub(crate) fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
     match globals.dry_run || given(&globals.peer).is_some() {
         true => Err(CliError::usage("this command acts on the local agent, and does not support --peer or --dry-run")),
         false => Ok(()),
@@ -137,7 +137,7 @@ async fn reload_supervised(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Runs `arctic agent reload`, which `systemctl reload arctic` calls too. Returns once a new agent process is serving.
-pub async fn reload(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn reload(globals: &Globals) -> Result<(), CliError> {
     let (pid, roots) = (std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()), &globals.trust_roots);
     let Some(pid) = pid else { return reload_supervised(globals).await };
     let state = async { Other::reach(pid)?.state().await }.await.map_err(|e| {

@@ -18,7 +18,7 @@ const KERNEL_LISTS: [&str; 3] =
 
 /// Creates the agent's system user and its directories, and gives it ownership of files that root has put there, such
 /// as a restored backup. The systemd unit runs this before every start.
-pub fn prepare(config: &Config) -> Result<(), CliError> {
+pub(crate) fn prepare(config: &Config) -> Result<(), CliError> {
     if ids().is_none() {
         run("useradd", &["--system", "--user-group", "--no-create-home", "--shell", SHELL, NAME])?;
     }
@@ -68,7 +68,7 @@ fn share_settings(group: u32) {
 }
 
 /// Removes the agent's system user, unless it has a login shell and is therefore a person's account.
-pub fn remove() -> Result<(), CliError> {
+pub(crate) fn remove() -> Result<(), CliError> {
     let is_ours = entry().is_some_and(|fields| fields.last().is_some_and(|shell| shell == SHELL));
     if is_ours { run("userdel", &[NAME]) } else { Ok(()) }
 }

@@ -3,10 +3,10 @@
 use crate::cli::errors::CliError;
 use std::{io, path::Path, process::Command};
 
-pub const SERVICE: &str = "arctic";
+pub(crate) const SERVICE: &str = "arctic";
 const LOG_LINES: &str = "5";
 
-pub fn systemctl(arguments: &[&str]) -> Result<(), CliError> {
+pub(crate) fn systemctl(arguments: &[&str]) -> Result<(), CliError> {
     let ran = Command::new("systemctl").args(arguments).output().map_err(|e| failed("systemctl", &e))?;
     if ran.status.success() {
         return Ok(());
@@ -16,7 +16,7 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), CliError> {
 }
 
 /// If starting the agent failed, adds its last error from the journal to the error.
-pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
+pub(crate) fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
     outcome.map_err(|e| {
         let log = Command::new("journalctl").args(["-u", SERVICE, "-n", LOG_LINES, "-o", "cat"]).output();
         let log = log.map(|out| String::from_utf8_lossy(&out.stdout).trim().to_owned()).unwrap_or_default();
@@ -25,11 +25,11 @@ pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
     })
 }
 
-pub fn failed(file: impl AsRef<Path>, e: &io::Error) -> CliError {
+pub(crate) fn failed(file: impl AsRef<Path>, e: &io::Error) -> CliError {
     CliError::internal(format!("cannot access {}: {e}", file.as_ref().display()))
 }
 
-pub fn property(name: &str) -> Option<String> {
+pub(crate) fn property(name: &str) -> Option<String> {
     let said = Command::new("systemctl").args(["show", "-P", name, SERVICE]).output().ok()?;
     Some(String::from_utf8_lossy(&said.stdout).trim().to_owned())
 }

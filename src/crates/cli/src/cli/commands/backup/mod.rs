@@ -25,7 +25,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub fn run(globals: &Globals, command: &BackupCommand) -> Result<(), CliError> {
+pub(crate) fn run(globals: &Globals, command: &BackupCommand) -> Result<(), CliError> {
     match command {
         BackupCommand::Save(args) => save(globals, args),
         BackupCommand::Inspect { file } => inspect(globals, file),

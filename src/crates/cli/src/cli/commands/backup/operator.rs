@@ -27,7 +27,7 @@ use std::{
 
 /// Collects the license key and the settings file for a backup. The settings file is included only if `is_service` is
 /// set, which means that the agent is the installed systemd service.
-pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
+pub(crate) fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
     let key_file = self_signed::default_key_file().ok().filter(|file| file.exists());
     let license_key = key_file.and_then(|file| {
         let unread = |_| log.warn(&format!("{} is not in the backup, because it cannot be read", file.display()));
@@ -47,7 +47,7 @@ fn settings_text() -> io::Result<Option<String>> {
 
 /// Warns about settings in the backup that this host lacks. Settings are not restored, because they may name addresses
 /// and directories that the new machine does not have.
-pub fn warn_of_settings(backup: &HostBackup, log: &Log) {
+pub(crate) fn warn_of_settings(backup: &HostBackup, log: &Log) {
     let Some(saved) = &backup.files().settings else { return };
     let present = settings_text().ok().flatten().unwrap_or_default();
     let missing = missing_settings(saved, &present);
@@ -67,7 +67,7 @@ fn missing_settings<'a>(saved: &'a str, present: &str) -> Vec<&'a str> {
 
 /// A new credential that lets the operator use an agent restored from a backup, and the path of the CLI config file in
 /// which to store it. The credential is added to the backup's data before the restore.
-pub struct Login {
+pub(crate) struct Login {
     path: PathBuf,
     entry: ClusterEntry,
 }
@@ -78,7 +78,12 @@ impl Login {
     ///
     /// The operator's credential does not come from the backup, because it could have been revoked since, and older
     /// backups never had one.
-    pub fn prepare(globals: &Globals, backup: &HostBackup, now: UnixTime, log: &Log) -> Result<Option<Self>, CliError> {
+    pub(crate) fn prepare(
+        globals: &Globals,
+        backup: &HostBackup,
+        now: UnixTime,
+        log: &Log,
+    ) -> Result<Option<Self>, CliError> {
         let Some((cluster_id, license)) = backup.summary.cluster_id.zip(backup.license.as_ref()) else {
             return Ok(None);
         };
@@ -138,7 +143,7 @@ fn local_agent() -> Option<Endpoint> {
 
 /// Writes the operator's files after a backup has been restored. If the backup contains a license key, saves that key
 /// and `license` in the default config directory. Stores the new credential `login` in the config file.
-pub fn restore_files(
+pub(crate) fn restore_files(
     backup: &HostBackup,
     license: Option<&LicenseDocument>,
     login: Option<Login>,

@@ -49,7 +49,7 @@ end
 complete -c arctic -a '(__arctic_complete)'
 "#;
 
-pub fn script(shell: Shell) -> &'static str {
+pub(crate) fn script(shell: Shell) -> &'static str {
     match shell {
         Shell::Bash => BASH,
         Shell::Zsh => ZSH,
@@ -59,7 +59,7 @@ pub fn script(shell: Shell) -> &'static str {
 
 /// Prints the shell completions for the last word of a command line, one per line. This never fails and never contacts
 /// an agent.
-pub fn complete(args: &CompleteArgs) {
+pub(crate) fn complete(args: &CompleteArgs) {
     let (typed, words): (_, Vec<String>) = match &args.line {
         Some(line) => {
             let mut words = typed::words(line, &args.breaks);

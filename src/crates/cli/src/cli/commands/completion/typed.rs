@@ -5,7 +5,7 @@ use std::str::Chars;
 
 /// One word of a command line, which may be unfinished.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Typed {
+pub(crate) struct Typed {
     /// A word of the command line being completed, without its quotes and backslashes.
     pub text: String,
     /// The quote character that is still open at the end of a partly typed shell word.
@@ -16,7 +16,7 @@ pub struct Typed {
 }
 
 /// Splits a shell command line into words, of which the last is being typed. `breaks` is bash's `COMP_WORDBREAKS`.
-pub fn words(line: &str, breaks: &str) -> Vec<Typed> {
+pub(crate) fn words(line: &str, breaks: &str) -> Vec<Typed> {
     let mut words = Vec::new();
     let mut rest = line.trim_start().chars();
     loop {
@@ -30,7 +30,7 @@ pub fn words(line: &str, breaks: &str) -> Vec<Typed> {
 }
 
 /// Removes the quoting from a single word, without splitting it at whitespace.
-pub fn unquoted(word: &str) -> String {
+pub(crate) fn unquoted(word: &str) -> String {
     read(&mut word.chars(), "", false).0.text
 }
 
@@ -71,7 +71,7 @@ impl Typed {
 
     /// Returns the shell-escaped text that bash must insert to turn a partly typed word into the completion `whole`.
     /// The text omits the leading characters that bash keeps on the command line.
-    pub fn completed(&self, whole: &str) -> String {
+    pub(crate) fn completed(&self, whole: &str) -> String {
         whole.chars().skip(self.kept).map(|c| self.escaped(c)).collect()
     }
 

@@ -28,7 +28,7 @@ fn read(cluster_id: &str) -> Applied {
 }
 
 /// Marks the routes in the live cluster state that an earlier `compose apply` on this machine requested.
-pub fn mark(live: &mut Live) {
+pub(crate) fn mark(live: &mut Live) {
     let Some(applied) = live.cluster_id.as_deref().map(read) else { return };
     for service in &mut live.services {
         let retired = || applied.iter().find(|(name, _)| is_retired_as(service, name)).map(|(_, routes)| routes);
@@ -41,7 +41,7 @@ pub fn mark(live: &mut Live) {
 
 /// Records the routes of an applied compose file on this machine. If the apply was incomplete, the routes recorded
 /// earlier are kept too.
-pub fn remember(cluster_id: &str, file: &ClusterFile, is_complete: bool) -> io::Result<()> {
+pub(crate) fn remember(cluster_id: &str, file: &ClusterFile, is_complete: bool) -> io::Result<()> {
     let Some(path) = path(cluster_id) else { return Ok(()) };
     let mut applied = if is_complete { Applied::default() } else { read(cluster_id) };
     for service in &file.services {

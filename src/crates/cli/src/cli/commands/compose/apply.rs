@@ -22,7 +22,7 @@ use arctic_compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, 
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
+pub(crate) async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let loaded = load(globals, &args.file.path, &args.reach.env, Rules::Full)?;
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
@@ -91,7 +91,7 @@ fn unreached_error(unreached: &[(String, String)]) -> CliError {
     unreached.iter().fold(CliError::partial_failure(text), |error, (name, reason)| error.with_fact(name, reason))
 }
 
-pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> {
+pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let (wanted, saved) = wanted(globals, args)?;
     let prune = saved.as_ref().map_or(args.reach.prune, |saved| saved.prune);
@@ -188,7 +188,7 @@ fn license_path(args: &ApplyArgs, wanted: &Loaded) -> Result<PathBuf, CliError> 
 
 /// Shows the plan, asks for confirmation, executes the plan under the cluster lock, and reports the result
 /// (compose.md §4, steps 3 to 9).
-pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> Result<(), CliError> {
+pub(crate) async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> Result<(), CliError> {
     if job.plan.is_empty() || globals.dry_run {
         if !job.plan.is_empty() {
             survey.session.log.hint("Dry run: nothing was changed.");

@@ -31,7 +31,7 @@ const BACKUP: Noun = Noun {
     ],
 };
 
-pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliError> {
+pub(crate) async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let mut live = survey::of_session(&session).await?;
     survey::all_views(&session, &mut live).await;
@@ -53,7 +53,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 }
 
 /// Marks a backup in which a missing setting of a site means that it had its default. Earlier releases left some out.
-pub const WITH_SITES: &str = "# This backup includes the sites and the policy of the cluster.";
+pub(crate) const WITH_SITES: &str = "# This backup includes the sites and the policy of the cluster.";
 const BEFORE: &str = "# Before: ";
 /// Begins a line that says what the run after a backup has done to the cluster's policy. The last such line counts.
 const POLICY_AFTER: &str = "# Policy after the change: ";
@@ -61,7 +61,7 @@ const UNCHANGED: &str = "unchanged";
 
 /// Saves the cluster's current state as a backup before compose changes it, and deletes the oldest backups beyond the
 /// retention limit, except for `in_use` and the later ones, which a rollback to it reads.
-pub fn save(
+pub(crate) fn save(
     session: &CliSession,
     cluster_id: &str,
     live: &Live,
@@ -95,7 +95,7 @@ fn place_in(backups: &[PathBuf], path: &Path) -> Option<usize> {
 }
 
 /// Notes in a backup which policy the run has written, or with `None` that it has written none.
-pub fn note_policy(path: &Path, after: Option<Option<Vec<String>>>) -> Result<(), CliError> {
+pub(crate) fn note_policy(path: &Path, after: Option<Option<Vec<String>>>) -> Result<(), CliError> {
     // YAML does not allow every character in a comment.
     let escaped = |unit: u16| match u8::try_from(unit) {
         Ok(byte @ ..0x7f) => char::from(byte).to_string(),
@@ -109,7 +109,7 @@ pub fn note_policy(path: &Path, after: Option<Option<Vec<String>>>) -> Result<()
 
 /// Returns the edits of the cluster's policy that this workstation has made since it saved the backup `path`, whose
 /// content is `text`. The newest comes first.
-pub fn policy_edits_since(cluster_id: &str, path: &Path, text: &str) -> Result<Vec<PolicyEdit>, CliError> {
+pub(crate) fn policy_edits_since(cluster_id: &str, path: &Path, text: &str) -> Result<Vec<PolicyEdit>, CliError> {
     let mut later = backups(&directory(cluster_id)?);
     later.truncate(place_in(&later, path).unwrap_or(0));
     let mut edits = vec![];
@@ -173,7 +173,7 @@ fn current_directory(globals: &Globals) -> Result<PathBuf, CliError> {
     directory(if entry.cluster_id.is_empty() { key } else { &entry.cluster_id })
 }
 
-pub fn history(globals: &Globals) -> Result<(), CliError> {
+pub(crate) fn history(globals: &Globals) -> Result<(), CliError> {
     let (view, log) = session::output_of(globals)?;
     let found = backups(&current_directory(globals)?);
     let rows: Vec<Value> = found.iter().enumerate().map(|(i, path)| row(i + 1, path)).collect();
@@ -196,7 +196,7 @@ fn row(number: usize, path: &Path) -> Value {
 
 /// Returns the path of the backup that `wanted` names, either by its number (1 is the newest, and the default) or by
 /// its file name.
-pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliError> {
+pub(crate) fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliError> {
     let wanted = wanted.unwrap_or("1");
     let Ok(number) = wanted.parse::<usize>() else { return Ok(PathBuf::from(wanted)) };
     let found = backups(&current_directory(globals)?);

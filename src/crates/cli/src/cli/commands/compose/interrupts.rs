@@ -9,10 +9,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Records SIGINT and SIGTERM, so that the running steps of a compose plan can finish. A second signal exits the
 /// process immediately.
-pub struct Interrupts(Arc<AtomicU8>);
+pub(crate) struct Interrupts(Arc<AtomicU8>);
 
 impl Interrupts {
-    pub fn watch() -> Result<Self, CliError> {
+    pub(crate) fn watch() -> Result<Self, CliError> {
         let seen = Arc::new(AtomicU8::new(0));
         for (kind, exit) in [(SignalKind::interrupt(), Exit::Interrupted), (SignalKind::terminate(), Exit::Terminated)]
         {
@@ -30,7 +30,7 @@ impl Interrupts {
         Ok(Self(seen))
     }
 
-    pub fn seen(&self) -> Option<Exit> {
+    pub(crate) fn seen(&self) -> Option<Exit> {
         match self.0.load(Ordering::Relaxed) {
             0 => None,
             code if code == Exit::Terminated as u8 => Some(Exit::Terminated),

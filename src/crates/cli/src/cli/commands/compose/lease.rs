@@ -28,7 +28,7 @@ const NO_RESPONSE: &str = "AGENT_UNREACHABLE";
 /// token, the next run recognizes the abandoned lock by that text.
 const ASKED: &str = "asked for: ";
 
-pub struct Lease {
+pub(crate) struct Lease {
     token: String,
     ttl_s: u64,
     clock: SystemClock,
@@ -44,7 +44,7 @@ struct Note {
 }
 
 impl Lease {
-    pub async fn take(session: &CliSession, cluster_id: &str, purpose: &str) -> Result<Lease, CliError> {
+    pub(crate) async fn take(session: &CliSession, cluster_id: &str, purpose: &str) -> Result<Lease, CliError> {
         let note = note_of(cluster_id);
         // This process holds the file lock, so any content was left by an earlier run on this machine that has ended.
         let mut earlier = note.as_ref().and_then(|n| fs::read_to_string(&n.path).ok());
@@ -76,7 +76,7 @@ impl Lease {
 
     /// Renews the cluster lock so that it does not expire during the next step of a compose plan. Does nothing if the
     /// lock was taken or renewed less than [`RENEW_AFTER`] ago.
-    pub async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
+    pub(crate) async fn renew(&self, session: &CliSession) -> Result<(), CliError> {
         let now = self.clock.mono();
         if now - self.renewed.get() < RENEW_AFTER {
             return Ok(());
@@ -88,7 +88,7 @@ impl Lease {
             .map(drop)
     }
 
-    pub async fn release_lock(self, session: &CliSession) -> Result<(), CliError> {
+    pub(crate) async fn release_lock(self, session: &CliSession) -> Result<(), CliError> {
         release(session, &self.token).await?;
         if let Some(note) = &self.note {
             let _ = fs::remove_file(&note.path);

@@ -18,9 +18,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub const LICENSE_EXPIRED: &str = "LICENSE_EXPIRED";
+pub(crate) const LICENSE_EXPIRED: &str = "LICENSE_EXPIRED";
 
-pub struct Loaded {
+pub(crate) struct Loaded {
     /// The compose file's name as error messages show it.
     pub name: String,
     pub text: String,
@@ -30,11 +30,11 @@ pub struct Loaded {
     pub directory: PathBuf,
 }
 
-pub fn name_of(path: &Path) -> String {
+pub(crate) fn name_of(path: &Path) -> String {
     if path.as_os_str() == "-" { "stdin".to_owned() } else { path.display().to_string() }
 }
 
-pub fn read_text(path: &Path) -> Result<String, CliError> {
+pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
     files::read_cluster_file(path).map_err(|e| {
         let error = CliError::new(Exit::General, "INVALID_REQUEST", format!("cannot read {}", name_of(path)));
         let error = error.with_fact("reason", e.to_string());
@@ -42,17 +42,23 @@ pub fn read_text(path: &Path) -> Result<String, CliError> {
     })
 }
 
-pub fn document(globals: &Globals, path: &Path, text: &str) -> Result<Document, CliError> {
+pub(crate) fn document(globals: &Globals, path: &Path, text: &str) -> Result<Document, CliError> {
     parse(text).map_err(|found| invalid(globals, &name_of(path), text, &[found]))
 }
 
 /// Reads and validates a compose file and substitutes its variables. If the file is invalid, prints the diagnostics and
 /// returns an error that counts them.
-pub fn load(globals: &Globals, path: &Path, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
+pub(crate) fn load(globals: &Globals, path: &Path, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
     load_text(globals, path, read_text(path)?, env, rules)
 }
 
-pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
+pub(crate) fn load_text(
+    globals: &Globals,
+    path: &Path,
+    text: String,
+    env: &EnvArg,
+    rules: Rules,
+) -> Result<Loaded, CliError> {
     let name = name_of(path);
     let variables = env.env_file.as_deref().map(variables_of).transpose()?.unwrap_or_default();
     let lookup = |name: &str| variables.get(name).cloned().or_else(|| std::env::var(name).ok());
@@ -68,14 +74,14 @@ pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rul
 
 /// Prints the errors and warnings about a compose file on stderr, unless JSON output is selected, in which case the
 /// error object contains them.
-pub fn show_findings(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) {
+pub(crate) fn show_findings(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) {
     if !wants_error_object(globals) {
         let shown: String = found.iter().map(|d| d.render(name, text)).collect();
         let _ = write!(io::stderr().lock(), "{shown}");
     }
 }
 
-pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) -> CliError {
+pub(crate) fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) -> CliError {
     show_findings(globals, name, text, found);
     let count = match found.iter().filter(|d| d.is_error()).count() {
         0 => counted(found.len(), "warning"),
@@ -89,7 +95,7 @@ pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) 
 
 /// Reads the license that a compose file names, without changing its bytes. The signature is not checked, because only
 /// an agent can verify it.
-pub fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
+pub(crate) fn read_license(file: &Path) -> Result<Box<RawValue>, CliError> {
     let license = bootstrap::read_license(file)?;
     let document = LicenseDocument::parse(license.get().as_bytes());
     let document = document.map_err(|e| bootstrap::unreadable(file, &e.reason()))?;

@@ -34,7 +34,7 @@ use arctic_api_types::responses::Confirmed;
 
 const PENDING_CONFIRM: &str = "/v1/cluster/pending-confirm";
 
-pub async fn run(globals: &Globals, command: &ComposeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &ComposeCommand) -> Result<(), CliError> {
     match command {
         ComposeCommand::Init { file, force } => offline::init(globals, file, *force).await,
         ComposeCommand::Export { file } => backup::export(globals, file.as_deref()).await,

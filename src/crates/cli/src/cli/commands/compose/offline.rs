@@ -51,7 +51,7 @@ services:
 ";
 
 /// Writes a compose file that describes the current cluster, or an example file if no agent responds.
-pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), CliError> {
+pub(crate) async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), CliError> {
     let to_stdout = path.as_os_str() == "-";
     if !to_stdout && !force && path.exists() {
         let text = format!("{} already exists", path.display());
@@ -93,11 +93,11 @@ async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
     }
 }
 
-pub fn cannot_write(path: &Path, e: &io::Error) -> CliError {
+pub(crate) fn cannot_write(path: &Path, e: &io::Error) -> CliError {
     CliError::internal(format!("cannot write {}", path.display())).with_fact("reason", e.to_string())
 }
 
-pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(), CliError> {
+pub(crate) fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(), CliError> {
     let text = load::read_text(path)?;
     let document = load::document(globals, path, &text)?;
     let formatted = arctic_compose::format(&document);
@@ -116,7 +116,7 @@ pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(
     if to_file && !globals.json { Ok(()) } else { session::print_text(globals, &formatted) }
 }
 
-pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> Result<(), CliError> {
+pub(crate) fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> Result<(), CliError> {
     let (view, log) = session::output_of(globals)?;
     let name = name_of(path);
     if !view.is_structured() {
@@ -148,12 +148,12 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
 }
 
 /// Prints the JSON Schema of a compose file. The output is JSON regardless of `--output`.
-pub fn schema() -> Result<(), CliError> {
+pub(crate) fn schema() -> Result<(), CliError> {
     print(&output::pretty(&arctic_compose::schema()));
     Ok(())
 }
 
-pub fn graph(globals: &Globals, path: &Path, env: &EnvArg) -> Result<(), CliError> {
+pub(crate) fn graph(globals: &Globals, path: &Path, env: &EnvArg) -> Result<(), CliError> {
     let file = load(globals, path, env, Rules::Full)?.file;
     let (language, text) = match globals.output {
         Some(Format::Dot) => ("dot", arctic_compose::dot(&file)),

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Restores a compose backup. Peers are not changed. The services of a peer that has since
 /// left the cluster cannot be restored, which causes a warning.
-pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
+pub(crate) async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let path = choose(globals, backup)?;
     let Loaded { mut file, text, .. } = load(globals, &path, &EnvArg::default(), Rules::Backup)?;

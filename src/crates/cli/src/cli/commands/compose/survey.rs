@@ -28,9 +28,9 @@ use std::{collections::BTreeMap, path::Path};
 
 /// The error code of an agent with `API_ACCESS=internal`, which rejects operator requests even if another agent
 /// forwards them.
-pub const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
+pub(crate) const API_ACCESS_INTERNAL: &str = "API_ACCESS_INTERNAL";
 
-pub struct Survey {
+pub(crate) struct Survey {
     pub session: CliSession,
     pub live: Live,
     /// The result of contacting each peer of the compose file, in the file's order.
@@ -43,7 +43,7 @@ pub struct Survey {
 }
 
 /// Requests the identity of every peer in the compose file, and then reads the cluster state from one of them.
-pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
+pub(crate) async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) -> Result<Survey, CliError> {
     let mut session = CliSession::without_agent(globals)?;
     if let Ok(key) = session.config.choose_cluster(given(&globals.cluster)).map(str::to_owned) {
         session.settle_issuer(&key).await;
@@ -150,7 +150,11 @@ impl Survey {
     /// Asks each peer of the compose file which names and bandwidth limit (QoS) flags it has stored for the other
     /// peers. The connected agent is skipped, because it has already been asked. Also reads the uplinks of the peers for
     /// which the file lists any.
-    pub async fn add_listed_views(&mut self, file: &ClusterFile, ignore_unreachable: bool) -> Result<(), CliError> {
+    pub(crate) async fn add_listed_views(
+        &mut self,
+        file: &ClusterFile,
+        ignore_unreachable: bool,
+    ) -> Result<(), CliError> {
         for (contact, peer) in self.contacts.iter_mut().zip(&file.peers) {
             let Contact::Bootstrapped(viewer) = *contact else { continue };
             // Skip peers that have not joined yet, which cannot be queried, and the connected agent, which already was.
@@ -232,7 +236,7 @@ async fn connect_to(
 
 /// Returns the peer from which the cluster state `live` was read. That peer is recognized as the only one whose peer
 /// list `live` contains, so call this before adding the peer lists of other peers.
-pub fn connected_peer(live: &Live) -> Option<PeerId> {
+pub(crate) fn connected_peer(live: &Live) -> Option<PeerId> {
     live.peers.iter().find(|p| p.views.contains_key(&p.id)).map(|p| p.id)
 }
 
@@ -292,7 +296,7 @@ fn control_peers<'f>(
 }
 
 /// The peer that compose sends its requests to.
-pub struct ControlPeer<'f> {
+pub(crate) struct ControlPeer<'f> {
     pub peer: &'f Peer,
     pub id: PeerId,
     pub cluster_id: String,
@@ -309,7 +313,7 @@ impl ControlPeer<'_> {
 }
 
 /// Connects the session to the agent of `control_peer`, or to the agent at `--url` if that is given.
-pub fn use_agent_of(
+pub(crate) fn use_agent_of(
     globals: &Globals,
     session: &mut CliSession,
     control_peer: &ControlPeer<'_>,
@@ -381,7 +385,7 @@ async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identi
 }
 
 /// Returns a client that sends unauthenticated requests to `agents`.
-pub fn public_client(session: &CliSession, agents: Vec<Endpoint>, is_pinning: bool) -> Client {
+pub(crate) fn public_client(session: &CliSession, agents: Vec<Endpoint>, is_pinning: bool) -> Client {
     let log = session.log;
     let mut client = Client::new(agents, Auth::Nobody, TokenCache::new(None, log), log);
     client.trust = session.client.trust.for_other_agents(is_pinning);
@@ -400,14 +404,14 @@ async fn identify(client: &Client) -> Result<Identified, CliError> {
 }
 
 /// Fetches the list of peers that the peer `viewer` knows, via the connected agent.
-pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
+pub(crate) async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
     let response: PeerList = session.send_as_newcomer(|| ApiRequest::get("/v1/peers").at(viewer)).await?;
     Ok(response.peers)
 }
 
 /// Reads the names and QoS settings (whether bandwidth limits apply) that every reachable peer has for the other peers,
 /// so that `compose export` can warn about differences.
-pub async fn all_views(session: &CliSession, live: &mut Live) {
+pub(crate) async fn all_views(session: &CliSession, live: &mut Live) {
     for id in live.peers.iter().map(|p| p.id).collect::<Vec<_>>() {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
             continue;
@@ -429,12 +433,12 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
     Ok(())
 }
 
-pub fn view_of(row: &PeerRow) -> View {
+pub(crate) fn view_of(row: &PeerRow) -> View {
     View { name: row.name.clone(), qos_enabled: row.qos_enabled }
 }
 
 /// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
-pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
+pub(crate) async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     let mut live = Live { cluster_id: Some(session.identity().await?.cluster_id), ..Live::default() };
     let rows = session.peers().await?;
     let own = rows.iter().find(|row| row.is_local);

@@ -12,7 +12,7 @@ use arctic_core::model::{PeerId, UplinkRole};
 use serde_json::Value;
 
 /// Adds the uplinks of a member to the cluster state.
-pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(), CliError> {
+pub(crate) async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(), CliError> {
     let Some(peer) = live.peers.iter_mut().find(|peer| peer.id == id) else { return Ok(()) };
     let list: UplinkList = session.send(ApiRequest::get(PATH).at(id)).await?;
     let uplinks = list.uplinks.into_iter().map(|uplink| Uplink {
@@ -27,7 +27,12 @@ pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(
 }
 
 /// Gives an uplink of a peer the settings in `body`, or deletes it if there are none.
-pub async fn write(session: &CliSession, peer: PeerId, name: &str, body: Option<&Value>) -> Result<(), CliError> {
+pub(crate) async fn write(
+    session: &CliSession,
+    peer: PeerId,
+    name: &str,
+    body: Option<&Value>,
+) -> Result<(), CliError> {
     let request =
         || body.map_or_else(|| ApiRequest::delete(path_of(name)), |body| ApiRequest::put(path_of(name), body)).at(peer);
     session.show_notices(&session.send_as_newcomer::<Value>(request).await?)

@@ -46,7 +46,7 @@ const UPDATED: Noun = Noun {
     ],
 };
 
-pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliError> {
     match command {
         LicenseCommand::Update(args) => return update(globals, args).await,
         LicenseCommand::Create(args) => return self_signed::run(globals, args),

@@ -24,9 +24,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const LIMIT: u32 = 100_000;
 const KEY_FILE: &str = "license.key";
 /// The name of the license file, which is stored next to the key file.
-pub const LICENSE_FILE: &str = "license.json";
+pub(crate) const LICENSE_FILE: &str = "license.json";
 
-pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> {
+pub(crate) fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> {
     let (view, log) = output_of(globals)?;
     let (license, key_file) = make(args, globals.dry_run)?;
     let object = json!({
@@ -68,13 +68,13 @@ pub fn run(globals: &Globals, args: &LicenseCreateArgs) -> Result<(), CliError> 
 }
 
 /// Returns the path of the license key when `--key-file` is not given.
-pub fn default_key_file() -> Result<PathBuf, CliError> {
+pub(crate) fn default_key_file() -> Result<PathBuf, CliError> {
     Ok(config::path_or_default(None)?.with_file_name(KEY_FILE))
 }
 
 /// Returns the path of the license next to the config file, for `arctic up` without `--license-file`. Creates the
 /// license if it does not exist.
-pub fn own(config: &Path) -> Result<PathBuf, CliError> {
+pub(crate) fn own(config: &Path) -> Result<PathBuf, CliError> {
     let (out, key_file) = (config.with_file_name(LICENSE_FILE), config.with_file_name(KEY_FILE));
     if !out.exists() {
         let args = LicenseCreateArgs {
@@ -150,7 +150,7 @@ fn new_key(key_file: &Path, out: &Path) -> Result<SigningKey, CliError> {
     Ok(SigningKey::from_seed(seed()?))
 }
 
-pub fn read_key(file: &Path) -> Result<SigningKey, CliError> {
+pub(crate) fn read_key(file: &Path) -> Result<SigningKey, CliError> {
     let text = Zeroizing::new(files::read_input(file).map_err(|e| failed(file, &e.to_string()))?);
     let seed = Zeroizing::new(BASE64.decode(text.trim()).unwrap_or_default());
     let seed = seed
@@ -167,7 +167,7 @@ fn lost_key(error: CliError) -> CliError {
     )
 }
 
-pub fn read_license(file: &Path) -> Result<LicenseDocument, CliError> {
+pub(crate) fn read_license(file: &Path) -> Result<LicenseDocument, CliError> {
     let text = files::read_input(file).map_err(|e| failed(file, &e.to_string()))?;
     LicenseDocument::parse(text.as_bytes()).map_err(|e| failed(file, &e.reason()))
 }
@@ -191,11 +191,11 @@ fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Op
     Ok(Some(old))
 }
 
-pub fn write_key(file: &Path, key: &SigningKey) -> Result<(), CliError> {
+pub(crate) fn write_key(file: &Path, key: &SigningKey) -> Result<(), CliError> {
     write_secret(file, &Zeroizing::new(format!("{}\n", *Zeroizing::new(BASE64.encode(key.seed())))))
 }
 
-pub fn write_license(file: &Path, license: &LicenseDocument) -> Result<(), CliError> {
+pub(crate) fn write_license(file: &Path, license: &LicenseDocument) -> Result<(), CliError> {
     write_secret(file, &format!("{:#}\n", license.as_value()))
 }
 
@@ -207,7 +207,7 @@ fn write_secret(file: &Path, text: &str) -> Result<(), CliError> {
     written.map_err(|e| failed(file, &e.to_string()))
 }
 
-pub fn seed() -> Result<[u8; 32], CliError> {
+pub(crate) fn seed() -> Result<[u8; 32], CliError> {
     let cannot = |e| CliError::internal(format!("cannot get random bytes from the operating system: {e}"));
     system_seed().map_err(cannot)
 }

@@ -25,7 +25,7 @@ const WAITING_HOST: Noun<Received<WaitingHost>> = Noun::of_response(&[
 ]);
 
 /// Runs `cluster admission`, which shows or sets the admission mode.
-pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
+pub(crate) async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
     let response = match mode {
         Some(mode) => session.write(ApiRequest::put(MODE_PATH, &json!({ "mode": mode }))).await,
         None => read_mode(session).await,

@@ -17,7 +17,7 @@ use std::{ffi::OsString, time::Duration};
 /// The agent tells every peer of the new admission mode before it responds.
 const RESTRICTED_TIMEOUT: Duration = Duration::from_secs(65);
 
-pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
+pub(crate) const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
 const ISSUED: Noun<Received<Issued>> = Noun::of_response(&[
     Column::new("ID", key!(Issued.id), cell_plain),
@@ -30,7 +30,7 @@ const ISSUED: Noun<Received<Issued>> = Noun::of_response(&[
 ]);
 
 /// Creates an invitation and prints the join command.
-pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError> {
+pub(crate) async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let networks = Some(&args.networks).filter(|networks| !networks.is_empty());
     let mut terms = given_options(json!({ "networks": networks, "uses": args.uses, "valid_for_s": args.valid_for }));
@@ -56,7 +56,7 @@ pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError
     Ok(())
 }
 
-pub async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let invitations = list(&session).await?;
     let InvitationsCommand::Revoke { id } = command else {
@@ -82,7 +82,7 @@ async fn list(session: &CliSession) -> Result<Vec<Received<Issued>>, CliError> {
 }
 
 /// Returns a warning if a peer that is about to be removed has an invitation with which it could return.
-pub async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<String> {
+pub(crate) async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<String> {
     let has_it = |issued: &Received<Issued>| issued.status == "valid" && issued.peer_ids.iter().any(|id| id == peer_id);
     let id = list(session).await.ok()?.into_iter().find(has_it)?.body.id;
     Some(format!(
@@ -90,18 +90,18 @@ pub async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<
     ))
 }
 
-pub async fn make(session: &CliSession) -> Result<Received<NewInvitation>, CliError> {
+pub(crate) async fn make(session: &CliSession) -> Result<Received<NewInvitation>, CliError> {
     session.write(ApiRequest::post_empty("/v1/invitations")).await
 }
 
 /// Returns the `arctic up --join` command for an invitation. The operator can paste it unchanged on any host, because
 /// the host's name is the default peer name.
-pub fn line_of(made: &NewInvitation) -> String {
+pub(crate) fn line_of(made: &NewInvitation) -> String {
     format!("arctic up --join {}", or_empty(&made.invitation))
 }
 
 /// Tells the operator which addresses the new host will try, and how long the invitation is valid.
-pub fn explain(session: &CliSession, made: &NewInvitation, uses: u64) {
+pub(crate) fn explain(session: &CliSession, made: &NewInvitation, uses: u64) {
     if let Some(invitation) = parsed::<Invitation>(&made.invitation) {
         session.log.hint(&reached_at(&invitation.endpoints));
     }
@@ -136,7 +136,7 @@ fn good_for(made: &NewInvitation, uses: u64) -> String {
 
 /// Reassembles an invitation that whitespace has split into several arguments, so that no usage error prints a part of
 /// the secret. A valid invitation is also converted to its canonical form.
-pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--join" || arg.starts_with("--join="));
     let Some(flag) = args.iter().position(is_flag) else { return args };
     let words: Vec<String> = args[flag..].iter().map(|arg| arg.to_string_lossy().into_owned()).collect();

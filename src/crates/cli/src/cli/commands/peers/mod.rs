@@ -2,7 +2,7 @@
 
 pub(super) mod approval;
 mod endpoints;
-pub mod invitations;
+pub(crate) mod invitations;
 
 use super::{
     access::{IssuerCredentials, listed},
@@ -29,9 +29,9 @@ use std::time::Duration;
 
 /// How long `peers add` waits for the agent's API response. The agent tries the handshake with the new peer up to three
 /// times, which can take 60 s (api.md §2).
-pub const ADD_TIMEOUT: Duration = Duration::from_secs(65);
+pub(crate) const ADD_TIMEOUT: Duration = Duration::from_secs(65);
 
-pub const PEER: Noun<Received<Peer>> = Noun::of_response(&[
+pub(crate) const PEER: Noun<Received<Peer>> = Noun::of_response(&[
     Column::new("ID", key!(Peer.id), cell_plain),
     Column::new("NAME", key!(Peer.name), cell_plain),
     Column::new("ADDRESS", key!(Peer.address), cell_plain),
@@ -68,7 +68,7 @@ fn cell_last_seen(peer: &Received<Peer>, key: &'static str, view: &View) -> Stri
     if peer.is_local { "now".to_owned() } else { cell_time(peer, key, view) }
 }
 
-pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliError> {
     match command {
         PeersCommand::List(args) => list(&CliSession::open(globals).await?, args).await,
         PeersCommand::Get(PeerArgument { peer }) => get(&CliSession::open(globals).await?, peer).await,
@@ -127,7 +127,7 @@ pub(super) async fn join(session: &CliSession, request: ApiRequest) -> Result<Re
     Ok(peer)
 }
 
-pub fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
+pub(crate) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
     let endpoints = args.endpoints.iter().map(|e| Endpoint::of_peer(e));
     let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>().map_err(|e| CliError::usage(e.to_string()))?;
     if let Some(name) = &args.name {
@@ -150,7 +150,7 @@ fn list_in_config(session: &CliSession, cluster: Option<&String>, peer: &Peer) -
 /// (cli.md §5).
 ///
 /// Returns the key under which the config file now lists the merged cluster, or `None` if the file needed no change.
-pub async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
+pub(crate) async fn fold_newcomer(session: &CliSession, peer_id: &str) -> Result<Option<String>, CliError> {
     let (Some(caller), Some(path)) = (&session.cluster, &session.config_path) else { return Ok(None) };
     let identity = session.identity().await?;
     let surviving = if identity.cluster_id.is_empty() { caller } else { &identity.cluster_id };
@@ -299,7 +299,7 @@ async fn is_only_agent_here(entry: &ClusterEntry, id: &str) -> bool {
 }
 
 /// Runs `peers remove-self` and `remove-self`, which make the connected agent leave its cluster and shut down.
-pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;
     session.refuse_unnamed_agent(globals, "remove-self").await?;

@@ -12,7 +12,7 @@ use arctic_api_types::responses::{CallMeasurement, CallPerf};
 use serde_json::json;
 
 /// Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
-pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let body = json!({ "seconds": args.seconds, "max_mbps": args.max_mbps });

@@ -18,7 +18,7 @@ use std::time::Duration;
 const PERF_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Runs `arctic perf`. Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
-pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;

@@ -13,14 +13,14 @@ use ipnet::IpNet;
 /// The most candidate routes that an error of `routes delete` lists.
 const LISTED_MAX: usize = 5;
 
-pub enum RouteChoice<'a> {
+pub(crate) enum RouteChoice<'a> {
     ById { service: &'a str, route: RouteId },
     ByNetworks { source: Option<IpNet>, dest: Option<IpNet>, args: &'a RoutesDeleteArgs },
 }
 
 impl<'a> RouteChoice<'a> {
     /// Validates the arguments of `routes delete` without contacting an agent.
-    pub fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
+    pub(crate) fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
         if let Some(id) = args.network.as_ref().filter(|given| given.parse::<u32>().is_ok()) {
             let remedy = format!("To select a route by its id, pass --service SERVICE --route {id}");
             return Err(CliError::new(Exit::Usage, "INVALID_CIDR", format!("`{id}` is not a network. {remedy}")));
@@ -42,7 +42,7 @@ impl<'a> RouteChoice<'a> {
     }
 
     /// Finds the route that `routes delete` selects, and returns the id of its service and its own id.
-    pub async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
+    pub(crate) async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
         let (source, dest, args) = match *self {
             Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),
             Self::ByNetworks { source, dest, args } => (source, dest, args),

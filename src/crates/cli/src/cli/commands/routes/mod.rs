@@ -61,7 +61,7 @@ fn with_ports(dest: String, ports: &Option<String>) -> String {
     ports.iter().fold(dest, |dest, ports| format!("{dest} ports {ports}"))
 }
 
-pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliError> {
     match command {
         RoutesCommand::List { service: Some(service) } => list(CliSession::open(globals).await?, service).await,
         RoutesCommand::List { service: None } => list_all(CliSession::open(globals).await?).await,
@@ -260,7 +260,7 @@ fn is_default(word: &str) -> bool {
     word.eq_ignore_ascii_case("default")
 }
 
-pub fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
+pub(crate) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
     let cidr = |given: &Option<String>| given.as_deref().map(|text| network(text, parse_route_cidr)).transpose();
     let dest = args.network.clone().or_else(|| args.dest_cidr.clone());
     let source = cidr(&args.source_cidr)?;

@@ -9,7 +9,7 @@ use arctic_api_types::responses::Service;
 use arctic_core::model::{RouteSettings, Transport, check_route};
 use serde_json::{Value, json};
 
-pub struct ViaService {
+pub(crate) struct ViaService {
     /// The id of the service that `routes add --via` uses, or an empty string for a service that a dry run would
     /// create.
     pub id: String,
@@ -18,7 +18,7 @@ pub struct ViaService {
 }
 
 /// Rejects a route that no agent would accept, before a service is created for it.
-pub fn check(route: &RouteSettings) -> Result<(), CliError> {
+pub(crate) fn check(route: &RouteSettings) -> Result<(), CliError> {
     check_route(route.source_cidr.flatten(), route.dest_cidr.flatten())
         .map_err(|e| CliError::new(Exit::Usage, "INVALID_CIDR", e.to_string()))
 }
@@ -26,7 +26,7 @@ pub fn check(route: &RouteSettings) -> Result<(), CliError> {
 /// Deletes the service that `routes add --via` created, after adding its route has failed, and notes the outcome in
 /// `error`. The service is kept if it has the route after all, as happens if `--wait` timed out or the response was
 /// lost.
-pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
+pub(crate) async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
         let service: Service = session.send(ApiRequest::get(&path).no_failover()).await?;
@@ -45,7 +45,11 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
 
 /// Returns the service whose source peer is the connected agent and whose primary target is `peer`. Creates the service
 /// if there is none, and fails if there are several. Only services that carry TCP in the wanted way count.
-pub async fn find_or_create(session: &CliSession, peer: &str, tcp_as_packets: bool) -> Result<ViaService, CliError> {
+pub(crate) async fn find_or_create(
+    session: &CliSession,
+    peer: &str,
+    tcp_as_packets: bool,
+) -> Result<ViaService, CliError> {
     let target = session.peer_id_for_write("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
@@ -75,7 +79,7 @@ pub async fn find_or_create(session: &CliSession, peer: &str, tcp_as_packets: bo
 }
 
 /// Returns the id of the service that should hold a direct route. Any would do, so it is the one with the widest route.
-pub async fn for_direct_route(session: &CliSession) -> Result<String, CliError> {
+pub(crate) async fn for_direct_route(session: &CliSession) -> Result<String, CliError> {
     let (own, mut found) = (session.own_peer().await?, session.services_with_routes().await?);
     found.retain(|s| s.source_peer_id == own.id && s.automatic.is_none());
     let rank = |service: &Service| {

@@ -117,7 +117,7 @@ impl Report {
 
 /// Runs `arctic status`. Exits with 0 if the agent is ready or paused, 4 if there is no agent, and 6 otherwise. The state is
 /// printed in every case.
-pub async fn run(globals: &Globals) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
     let mut report = Report::default();

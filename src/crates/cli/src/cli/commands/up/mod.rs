@@ -35,7 +35,7 @@ use std::{io::IsTerminal, path::Path, time::Duration};
 /// spend trying the addresses of the peer that invited it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(35);
 
-pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
+pub(crate) async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     if given(&globals.peer).is_some() && !globals.dry_run && !args.has_flags() {
         return pause::resume_peer(globals).await;
     }

@@ -247,7 +247,7 @@ pub(super) struct CopyLoop<S, E> {
 }
 
 impl<S: Carrier, E: Edge> CopyLoop<S, E> {
-    pub fn new(now: Instant, mut carrier: S, edge: Arc<E>, start: Start, budget: &Arc<Budget>) -> Self {
+    pub(crate) fn new(now: Instant, mut carrier: S, edge: Arc<E>, start: Start, budget: &Arc<Budget>) -> Self {
         let Start { role, flow, delivery, to_carrier, to_edge, shape, edge_was_reset } = start;
         flow.count(role == Role::Exit, to_edge.len());
         let expected_rate = shape.as_ref().and_then(|shape| shape.inward.as_ref()).map_or(0, SendQuota::rate);
@@ -285,37 +285,37 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         copying
     }
 
-    pub fn into_parts(self) -> (S, Arc<E>, OpenFlow, Delivery) {
+    pub(crate) fn into_parts(self) -> (S, Arc<E>, OpenFlow, Delivery) {
         (self.carrier, self.edge, self.flow, self.delivery)
     }
 
     /// Returns when the flow must be polled again even if nothing wakes its task. An idle flow has no timer.
-    pub fn next_check(&self) -> Option<Instant> {
+    pub(crate) fn next_check(&self) -> Option<Instant> {
         self.next_check
     }
 
     /// Sets whether the client has few flows. If so, this flow is among the last to be reset for lack of memory.
-    pub fn set_modest(&mut self, is_modest: bool) {
+    pub(crate) fn set_modest(&mut self, is_modest: bool) {
         self.outward.is_modest = is_modest;
         self.inward.is_modest = is_modest;
     }
 
-    pub fn on_edge_failure(&mut self) {
+    pub(crate) fn on_edge_failure(&mut self) {
         self.edge_failed = true;
     }
 
-    pub fn on_carrier_failure(&mut self) {
+    pub(crate) fn on_carrier_failure(&mut self) {
         self.carrier_failed = true;
     }
 
     /// Tells the flow that the engine is shutting down. From then on, the flow reports whether it has data left to deliver.
-    pub fn on_stop(&mut self, now: Instant) {
+    pub(crate) fn on_stop(&mut self, now: Instant) {
         let grace_until = now + STOP_GRACE + 2 * self.carrier.round_trip()().unwrap_or_default();
         self.stopping = Some(Stopping { grace_until, bytes_before: self.outward.bytes + self.inward.bytes });
         self.next_check = Some(now);
     }
 
-    pub fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<End> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<End> {
         self.now = now;
         let is_check_due = self.next_check.is_some_and(|at| at <= now);
         if is_check_due && self.is_writer_blocked() {

@@ -23,7 +23,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     }
 
     /// Records the latest call of [`Self::poll`], which has returned at `ended`.
-    pub fn observe_poll(&self, ended: Instant) {
+    pub(crate) fn observe_poll(&self, ended: Instant) {
         self.flow.handle_poll(self.now, ended, self.progress());
     }
 

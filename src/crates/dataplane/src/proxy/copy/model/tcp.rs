@@ -19,7 +19,7 @@ const END: Symbol = 256;
 const CUT: Symbol = 257;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Buffers {
+pub(crate) struct Buffers {
     pub send: usize,
     pub receive: usize,
 }
@@ -115,10 +115,10 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 #[derive(Clone)]
-pub struct Connection(Arc<Mutex<[Kernel; 2]>>);
+pub(crate) struct Connection(Arc<Mutex<[Kernel; 2]>>);
 
 impl Connection {
-    pub fn new(buffers: [Buffers; 2]) -> (Self, [Socket; 2]) {
+    pub(crate) fn new(buffers: [Buffers; 2]) -> (Self, [Socket; 2]) {
         let connection = Self(Arc::new(Mutex::new(buffers.map(Kernel::new))));
         let sockets = [0, 1].map(|side| Socket { connection: connection.clone(), side, is_orderly: false.into() });
         (connection, sockets)
@@ -130,13 +130,13 @@ impl Connection {
     }
 
     /// Lets one side of the modelled connection send its pending data. Returns whether anything happened.
-    pub fn transmit(&self, side: usize, most: usize) -> bool {
+    pub(crate) fn transmit(&self, side: usize, most: usize) -> bool {
         self.with(side, |from, to| from.transmit(to, most))
     }
 
     /// Simulates the timeout after which one side's kernel forgets a closed socket whose FIN was acknowledged. If
     /// `is_probed` is set, the other side sends a keepalive probe and gets a reset.
-    pub fn expire(&self, side: usize, is_probed: bool) {
+    pub(crate) fn expire(&self, side: usize, is_probed: bool) {
         self.with(side, |own, _| {
             if own.is_orphan && own.fin_acknowledged && !own.is_gone {
                 (own.is_gone, own.reset_queued) = (true, is_probed);
@@ -146,17 +146,17 @@ impl Connection {
 
     /// Returns how many bytes from one side of the simulated TCP connection were acknowledged, and whether that side's
     /// FIN was acknowledged.
-    pub fn acknowledged(&self, side: usize) -> (usize, bool) {
+    pub(crate) fn acknowledged(&self, side: usize) -> (usize, bool) {
         self.with(side, |own, _| (own.acknowledged, own.fin_acknowledged))
     }
 
     /// Returns whether `epoll` would report an error.
-    pub fn has_error(&self, side: usize) -> bool {
+    pub(crate) fn has_error(&self, side: usize) -> bool {
         self.with(side, |own, _| own.error.is_some())
     }
 }
 
-pub struct Socket {
+pub(crate) struct Socket {
     connection: Connection,
     side: usize,
     /// Whether `SO_LINGER` is off, so that closing the simulated socket sends a FIN instead of a reset.
@@ -168,16 +168,16 @@ impl Socket {
         self.connection.with(self.side, |own, _| work(own))
     }
 
-    pub fn close_in_order(&self) {
+    pub(crate) fn close_in_order(&self) {
         *lock(&self.is_orderly) = true;
     }
 
     /// Closes the socket with `SO_LINGER` 0.
-    pub fn reset(self) {
+    pub(crate) fn reset(self) {
         *lock(&self.is_orderly) = false;
     }
 
-    pub fn room(&self) -> usize {
+    pub(crate) fn room(&self) -> usize {
         self.with(|own| if own.is_gone { usize::MAX } else { own.buffers.send - own.unacknowledged.len() })
     }
 
@@ -267,13 +267,13 @@ impl Edge for Socket {
 
 /// A simulated connection between two peers, which ends a stream with a marker after its data, as the `tcp` and `kcp`
 /// transports do.
-pub struct Framed {
+pub(crate) struct Framed {
     socket: Socket,
     has_end: bool,
 }
 
 impl Framed {
-    pub fn new(socket: Socket) -> Self {
+    pub(crate) fn new(socket: Socket) -> Self {
         Self { socket, has_end: false }
     }
 

@@ -85,12 +85,12 @@ impl Records {
         Ok(Self { secrets, sealing, opening, rekey_at: REKEY_RECORDS, arrivals: Arrivals::Open, begun: vec![] })
     }
 
-    pub fn is_server(&self) -> bool {
+    pub(crate) fn is_server(&self) -> bool {
         matches!(self.secrets, Secrets::Server(_))
     }
 
     /// Encrypts `data` into records at the start of `out`, and advances `out` past them.
-    pub fn seal(&mut self, data: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
+    pub(crate) fn seal(&mut self, data: &[u8], out: &mut &mut [u8]) -> io::Result<()> {
         for content in data.chunks(CONTENT_MAX_BYTES) {
             if self.sealing.number >= self.rekey_at {
                 self.rekey(out)?;
@@ -101,7 +101,7 @@ impl Records {
     }
 
     /// Writes a close_notify alert to the start of `out`, and advances `out` past it.
-    pub fn close(&mut self, out: &mut &mut [u8]) -> io::Result<()> {
+    pub(crate) fn close(&mut self, out: &mut &mut [u8]) -> io::Result<()> {
         self.seal_record(ALERT, &CLOSE_NOTIFY, out)
     }
 
@@ -131,12 +131,12 @@ impl Records {
     }
 
     /// Returns whether the peer has sent close_notify.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.arrivals == Arrivals::Closed
     }
 
     /// Frees the reassembly buffer if it is empty, so that an idle connection holds no memory.
-    pub fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         if self.begun.is_empty() {
             self.begun = vec![];
         }
@@ -144,7 +144,7 @@ impl Records {
 
     /// Decrypts at most one TLS record from `input`, and consumes its bytes. Returns the number of plaintext bytes
     /// written to the start of `out`.
-    pub fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn open(&mut self, input: &mut &[u8], out: &mut [u8]) -> io::Result<usize> {
         match self.arrivals {
             Arrivals::Open => self.take(input, out).inspect_err(|_| self.arrivals = Arrivals::Broken),
             Arrivals::Closed => {

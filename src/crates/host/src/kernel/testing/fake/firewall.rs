@@ -34,7 +34,7 @@ pub(super) struct Firewall {
 }
 
 impl Firewall {
-    pub fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         *self.changes.borrow()
     }
 
@@ -45,7 +45,7 @@ impl Firewall {
         })
     }
 
-    pub fn obstacles(&self, samples: &[Sample]) -> Vec<Obstacle> {
+    pub(crate) fn obstacles(&self, samples: &[Sample]) -> Vec<Obstacle> {
         let obstacle = |(number, Sample { packet, .. }): (usize, &Sample)| {
             let hook = if packet.hook == BarrierHook::Input { Hook::Input } else { Hook::Forward };
             let leaves_by = packet.leaves_by.first().map(|(_, name)| name.as_str());

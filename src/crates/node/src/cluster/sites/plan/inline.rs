@@ -61,7 +61,7 @@ pub(super) struct InlineServices<'a> {
 
 impl InlineServices<'_> {
     /// Adds the changes to a plan. `spare` is the number of further services that the license allows before that plan.
-    pub fn add_to(&self, plan: &mut AutomaticPlan, spare: usize, now: UnixTime) {
+    pub(crate) fn add_to(&self, plan: &mut AutomaticPlan, spare: usize, now: UnixTime) {
         let peers = self.offers.peers.iter().filter(|(_, offers)| offers.deserves_service && self.offers.own.is_some());
         let mut lacking = BTreeSet::from_iter(peers.map(|(peer, _)| *peer));
         for service in self.existing {

@@ -289,7 +289,7 @@ pub(super) fn needs_routing(peer: PeerId, own: PeerId, grants: &Grants) -> bool 
 }
 
 impl Planned {
-    pub fn apply(self, tx: &Tx<'_>, author: &Author, now: UnixTime, rng: &mut Rng) -> Result<(), Refused> {
+    pub(crate) fn apply(self, tx: &Tx<'_>, author: &Author, now: UnixTime, rng: &mut Rng) -> Result<(), Refused> {
         if !self.should_apply {
             return Ok(());
         }

@@ -65,7 +65,7 @@ impl<'a> Accept<'a> {
         named.filter_map(|(keyword, name)| Some(format!("{keyword} {} ", quote(name?)))).collect()
     }
 
-    pub fn nft(&self, mask: u32) -> String {
+    pub(crate) fn nft(&self, mask: u32) -> String {
         let quote = |name: &str| format!("\"{}\"", if name == TUNNEL { "arctic-tun*" } else { name });
         let interfaces = self.interfaces(["iifname", "oifname"], quote);
         match self.leg {
@@ -78,7 +78,7 @@ impl<'a> Accept<'a> {
         }
     }
 
-    pub fn iptables(&self, mask: u32) -> String {
+    pub(crate) fn iptables(&self, mask: u32) -> String {
         let interfaces = self.interfaces(["-i", "-o"], shell_word);
         match self.leg {
             Leg::ToProxy => format!("{interfaces}-m mark ! --mark 0/{mask:#x} -j ACCEPT"),
@@ -94,7 +94,7 @@ impl<'a> Accept<'a> {
         }
     }
 
-    pub fn ufw(&self) -> String {
+    pub(crate) fn ufw(&self) -> String {
         format!("ufw route allow {}", self.interfaces(["in on", "out on"], shell_word).trim_end())
     }
 }
@@ -112,7 +112,7 @@ pub(super) struct Advisor<'a> {
 
 impl Advisor<'_> {
     /// Returns one result for each chain and check.
-    pub fn checks(&self, dropped: Vec<Dropped<'_>>) -> Vec<Check> {
+    pub(crate) fn checks(&self, dropped: Vec<Dropped<'_>>) -> Vec<Check> {
         let mut by_chain = BTreeMap::<_, Vec<_>>::new();
         for one in dropped {
             let Barrier { family, table, chain, .. } = &one.obstacle.barrier;
@@ -218,7 +218,7 @@ impl Advisor<'_> {
 
 /// Returns the fix for packets that were seen to be dropped in `hook`. `chains` are the chains that may have done that, and those
 /// of the other hooks in the same tables.
-pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMask) -> String {
+pub(crate) fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMask) -> String {
     let rule = |leg, from, to| Accept { leg, from, to };
     // A firewall that drops one direction of the proxy's connection usually drops the other too.
     let rules = match leg {

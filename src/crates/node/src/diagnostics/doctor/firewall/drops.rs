@@ -25,7 +25,7 @@ const CONFIRMED_AFTER: Duration = Duration::from_millis(20);
 
 impl Doctor {
     /// Reads the gauges regularly and when the rules change, so that a drop can be told apart from those under earlier rules.
-    pub async fn drive_gauges(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn drive_gauges(self: Arc<Self>, stop: CancellationToken) {
         let Some(observer) = self.kernel.observer() else { return stop.cancelled().await };
         let mut changes = observer.firewall_changes();
         changes.mark_changed();
@@ -37,7 +37,7 @@ impl Doctor {
 
     /// Reads the gauges now, and returns the last change of the firewall's rules. A probe does so before and after its way,
     /// because iptables-legacy announces no change.
-    pub async fn note_drops(&self) -> Option<RuleChange> {
+    pub(crate) async fn note_drops(&self) -> Option<RuleChange> {
         let observer = self.kernel.observer()?;
         let mut ledger = self.drops.lock().await;
         match observer.read_gauges().await {
@@ -48,7 +48,7 @@ impl Doctor {
     }
 
     /// Records where a probe was dropped, unless no other program has a chain there.
-    pub async fn note_dropped_probe(&self, protocol: u8, blockage: &Blockage) {
+    pub(crate) async fn note_dropped_probe(&self, protocol: u8, blockage: &Blockage) {
         if !blockage.chains.is_empty() {
             let mut ledger = self.drops.lock().await;
             ledger.record_probe(DroppedProbe { protocol, blockage: blockage.clone(), at: Instant::now() });
@@ -128,7 +128,13 @@ impl Doctor {
     }
 
     /// Words a drop by `firewall`. `all` are the firewall's chains, of which those in other hooks may need a rule too.
-    pub fn describe_drop(&self, firewall: &str, protocol: u8, blockage: &Blockage, all: &[ForeignChain]) -> Finding {
+    pub(crate) fn describe_drop(
+        &self,
+        firewall: &str,
+        protocol: u8,
+        blockage: &Blockage,
+        all: &[ForeignChain],
+    ) -> Finding {
         let Blockage { leg, hook, ref chains } = *blockage;
         let flows = if protocol == TCP { "TCP connections" } else { "UDP datagrams" };
         let (id, what) = match leg {

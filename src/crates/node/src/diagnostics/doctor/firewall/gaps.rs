@@ -92,7 +92,7 @@ impl Gaps {
     }
 
     /// Notes a chain whose rules are certain to drop a sample.
-    pub fn add_obstacle(&mut self, Obstacle { barrier, at, .. }: Obstacle, need: &Need) {
+    pub(crate) fn add_obstacle(&mut self, Obstacle { barrier, at, .. }: Obstacle, need: &Need) {
         let chain = ChainName {
             family: barrier.family.to_owned(),
             table: barrier.table,
@@ -110,7 +110,7 @@ impl Gaps {
     }
 
     /// Notes the chains that may have dropped a probe for the server `dest` behind the interface `to`.
-    pub fn add_blockage(&mut self, blockage: Blockage, dest: SocketAddr, to: Option<&str>) {
+    pub(crate) fn add_blockage(&mut self, blockage: Blockage, dest: SocketAddr, to: Option<&str>) {
         let is_forwarded = blockage.hook == Hook::Forward;
         for found in super::drops::prefer_known(blockage.chains) {
             let family = found.nft_family().to_owned();

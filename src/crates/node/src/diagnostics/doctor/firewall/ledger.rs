@@ -7,11 +7,11 @@ use arctic_host::kernel::{Blockage, Gauge, GaugeReading, Leg};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-pub const REPORTED_FOR: Duration = Duration::from_secs(300);
+pub(crate) const REPORTED_FOR: Duration = Duration::from_secs(300);
 
 /// What has passed and what has been dropped since another program last changed its rules.
 #[derive(Default)]
-pub struct DropLedger {
+pub(crate) struct DropLedger {
     last_reading: Option<(GaugeReading, Instant)>,
     pub(super) last_change: Option<RuleChange>,
     tallies: BTreeMap<Gauge, Tally>,
@@ -21,7 +21,7 @@ pub struct DropLedger {
 
 /// The times of the two readings between which another program has changed its rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RuleChange {
+pub(crate) struct RuleChange {
     pub earliest: Instant,
     pub latest: Instant,
 }

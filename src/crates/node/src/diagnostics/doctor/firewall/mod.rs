@@ -4,11 +4,11 @@
 
 mod advice;
 mod drops;
-pub mod gaps;
+pub(crate) mod gaps;
 mod ledger;
 mod openings;
 
-pub use ledger::{DropLedger, REPORTED_FOR, RuleChange};
+pub(crate) use ledger::{DropLedger, REPORTED_FOR, RuleChange};
 
 use super::Doctor;
 use advice::{Advisor, Dropped};
@@ -33,7 +33,7 @@ const DROP_CHECKS: [&str; 2] = ["fw.input_drop", "fw.forward_drop"];
 
 /// Why the checks run, which decides how much they may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occasion {
+pub(crate) enum Occasion {
     Command,
     /// The agent checks itself. It does not read the sets of other programs, which can have any size.
     Background,
@@ -59,7 +59,7 @@ impl Expectation {
 
 impl Doctor {
     /// Runs the checks of the host's firewall, for the services of which this agent is the source and a target.
-    pub async fn firewall_checks(
+    pub(crate) async fn firewall_checks(
         &self,
         status: &Status,
         ours: &[&Service],
@@ -126,7 +126,7 @@ impl Doctor {
 
     /// Returns whether the rules of nftables are certain to drop every connection of this traffic. Anything less may be deliberate,
     /// and would then fail both gateways of a pair for good.
-    pub async fn stops_all_tcp(&self, outgoing: &[Traffic], incoming: &[Traffic]) -> Result<bool, KernelError> {
+    pub(crate) async fn stops_all_tcp(&self, outgoing: &[Traffic], incoming: &[Traffic]) -> Result<bool, KernelError> {
         let (Ok(capture), Ok(delivery)) = (self.capture.get(), self.delivery_mode()) else { return Ok(false) };
         let gateway = self.gateway().await?;
 

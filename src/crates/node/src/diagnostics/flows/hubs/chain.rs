@@ -41,7 +41,7 @@ struct Hop {
 
 impl Chain<'_> {
     /// Returns the commands that have not been run yet, or `None` if the flow cannot take this hub.
-    pub fn commands(&self) -> Option<Vec<String>> {
+    pub(crate) fn commands(&self) -> Option<Vec<String>> {
         let body = &self.service.body;
         let needs_own_addresses = body.requires_interface || body.fully_transparent;
         if needs_own_addresses || body.has_end(self.hub) || self.hub_routes_elsewhere() {

@@ -24,12 +24,12 @@ pub(super) struct Suggestions<'a> {
 }
 
 impl<'a> Suggestions<'a> {
-    pub fn read(node: &Node, names: &'a BTreeMap<PeerId, String>) -> Result<Self, Refused> {
+    pub(crate) fn read(node: &Node, names: &'a BTreeMap<PeerId, String>) -> Result<Self, Refused> {
         Ok(Self { services: node.store().read(|v| v.service_records())?, policies: Policies::read(node)?, names })
     }
 
     /// Returns the first of the ways that the flow can take.
-    pub fn hub_for(&self, ends: &FlowEnds, ways: &[HubWay]) -> Option<(PeerId, Hub)> {
+    pub(crate) fn hub_for(&self, ends: &FlowEnds, ways: &[HubWay]) -> Option<(PeerId, Hub)> {
         let service = self.services.iter().find(|service| service.id == ends.service)?;
         let source = service.body.source_peer_id;
         // A hub that offers the server's address has another host of that address, unless the target offers it too.

@@ -15,7 +15,7 @@ const LONGER_FACTOR: f64 = 1.5;
 const UNSEEN_LOSSES: f64 = 2.0;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct HubWay {
+pub(crate) struct HubWay {
     pub hub: PeerId,
     pub rtt_ms: f64,
     pub direct_rtt_ms: f64,
@@ -25,7 +25,7 @@ pub struct HubWay {
 }
 
 /// Returns the much better ways between the two ends of a flow, the shortest first.
-pub fn better_ways(one: &Measurements, other: &Measurements) -> Vec<HubWay> {
+pub(crate) fn better_ways(one: &Measurements, other: &Measurements) -> Vec<HubWay> {
     let Some((there, back)) = one.direct.zip(other.direct) else { return vec![] };
     let direct_rtt_ms = there.rtt_ms.min(back.rtt_ms);
     // Only loss in both directions counts. The sender may cause its own, or it may occur on the receiver's line, where no leg

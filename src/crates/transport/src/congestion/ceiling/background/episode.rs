@@ -86,7 +86,7 @@ struct Probe {
 }
 
 impl Episode {
-    pub fn new(now: Mono, samples: &Samples, capacity: f64) -> Self {
+    pub(crate) fn new(now: Mono, samples: &Samples, capacity: f64) -> Self {
         Self {
             began_at: now,
             until: now + TRIAL,
@@ -103,12 +103,12 @@ impl Episode {
         }
     }
 
-    pub fn is_over(&self, now: Mono) -> bool {
+    pub(crate) fn is_over(&self, now: Mono) -> bool {
         now >= self.until && self.probe.is_none() && self.probes_due == 0 && !self.has_transfer
     }
 
     /// Returns the line's rate after the episode. If the last cut has ended the congestion, the path may have caused it itself.
-    pub fn final_capacity(&self) -> f64 {
+    pub(crate) fn final_capacity(&self) -> f64 {
         if self.has_long_queue && self.congested_at.is_none_or(|at| at < self.last_cut.at + LONG_DRAIN) {
             self.last_cut.delivered_before.max(self.ceiling)
         } else if self.congested_at.is_none() {
@@ -119,7 +119,7 @@ impl Episode {
     }
 
     /// `is_counted` says whether an uplink's counters show the others, which makes probes unnecessary.
-    pub fn review(&mut self, now: Mono, samples: &Samples, is_counted: bool) {
+    pub(crate) fn review(&mut self, now: Mono, samples: &Samples, is_counted: bool) {
         self.has_long_queue |= samples.latest().queue > LONG_QUEUE;
         if self.is_out_of_reach(samples) {
             self.capacity *= SLOWDOWN;

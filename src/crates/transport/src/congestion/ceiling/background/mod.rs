@@ -38,7 +38,7 @@ pub(in crate::congestion) struct Background {
 }
 
 impl Background {
-    pub fn on_sent(&mut self, class: TrafficClass, bytes: usize) {
+    pub(crate) fn on_sent(&mut self, class: TrafficClass, bytes: usize) {
         self.lead_bytes = match class {
             TrafficClass::Background => (self.lead_bytes + bytes).min(LEAD_BYTES),
             TrafficClass::Normal | TrafficClass::Realtime => self.lead_bytes.saturating_sub(OTHER_CLASS_WEIGHT * bytes),
@@ -47,7 +47,7 @@ impl Background {
     }
 
     /// Returns whether the path carries little but the class `background`, and knows its line's rate.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.leads && self.measured_samples == MEASURING_SAMPLES
     }
 
@@ -56,7 +56,7 @@ impl Background {
         self.is_active().then_some(self.capacity)
     }
 
-    pub fn resumed_rate(&self) -> f64 {
+    pub(crate) fn resumed_rate(&self) -> f64 {
         RESUMED_SHARE * self.capacity
     }
 

@@ -28,25 +28,25 @@ pub(super) struct Candidates {
 }
 
 impl Candidates {
-    pub fn new(now: Mono, own: Path, round_trip: Duration) -> Self {
+    pub(crate) fn new(now: Mono, own: Path, round_trip: Duration) -> Self {
         let mut candidates = Self { flows: vec![], challenge_at: now, ends_at: now + Self::length(round_trip) };
         candidates.add(own);
         candidates
     }
 
     /// Returns how long the search takes. The peer's flow appears after one round trip, and its last response takes another.
-    pub fn length(round_trip: Duration) -> Duration {
+    pub(crate) fn length(round_trip: Duration) -> Duration {
         2 * round_trip + (CHALLENGES + 1) * CHALLENGE_INTERVAL
     }
 
-    pub fn add(&mut self, path: Path) {
+    pub(crate) fn add(&mut self, path: Path) {
         if self.flows.len() < FLOWS_MAX && !self.flows.iter().any(|flow| is_same(flow.path, path)) {
             self.flows.push(Candidate { path, round_trip: Duration::MAX, challenges: 0, responses: 0 });
         }
     }
 
     /// Returns the flows that must be challenged now.
-    pub fn due_challenges(&mut self, alarm: &mut Alarm) -> Vec<Path> {
+    pub(crate) fn due_challenges(&mut self, alarm: &mut Alarm) -> Vec<Path> {
         if !alarm.is_due(self.challenge_at) {
             return vec![];
         }
@@ -61,7 +61,7 @@ impl Candidates {
         due
     }
 
-    pub fn on_response(&mut self, path: Path, round_trip: Duration) {
+    pub(crate) fn on_response(&mut self, path: Path, round_trip: Duration) {
         if let Some(flow) = self.flows.iter_mut().find(|flow| flow.path == path) {
             flow.round_trip = flow.round_trip.min(round_trip);
             flow.responses += 1;
@@ -69,7 +69,7 @@ impl Candidates {
     }
 
     /// Returns the flow to try. This end's own comes first, so that the receiver of a transfer stays on its main port.
-    pub fn best(&self) -> Option<Candidate> {
+    pub(crate) fn best(&self) -> Option<Candidate> {
         let working = self.flows.iter().copied().filter(|flow| flow.responses >= RESPONSES_MIN);
         working.reduce(|best, other| if is_shorter(other.round_trip, best.round_trip) { other } else { best })
     }

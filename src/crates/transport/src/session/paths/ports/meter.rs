@@ -29,7 +29,7 @@ pub(in crate::session::paths) struct Meter {
 }
 
 impl Meter {
-    pub fn on_all_sent(&mut self, is_full: bool) {
+    pub(crate) fn on_all_sent(&mut self, is_full: bool) {
         self.stops = self.stops.saturating_add(1);
         self.full_stops = self.full_stops.saturating_add(is_full.into());
     }

@@ -130,7 +130,7 @@ impl Paths {
         }
     }
 
-    pub fn is_trying_ports(&self, now: Mono) -> bool {
+    pub(crate) fn is_trying_ports(&self, now: Mono) -> bool {
         self.all.iter().any(|known| known.is_in_trial(now))
     }
 

@@ -65,7 +65,7 @@ impl Default for Schedule {
 
 impl Schedule {
     /// Records an interval on the present flow, and returns whether a trial should begin now.
-    pub fn is_due(&mut self, now: Mono, reading: Reading, min_round_trip: Duration) -> bool {
+    pub(crate) fn is_due(&mut self, now: Mono, reading: Reading, min_round_trip: Duration) -> bool {
         if reading.packets_per_second < BUSY_PACKETS_PER_SECOND && !reading.is_full {
             self.on_pause();
             return false;
@@ -106,7 +106,7 @@ impl Schedule {
         self.recent.iter().map(figure).fold(0.0, f64::max)
     }
 
-    pub fn baseline(&self) -> Option<Baseline> {
+    pub(crate) fn baseline(&self) -> Option<Baseline> {
         let was_full = self.recent.iter().any(|reading| reading.is_full);
         (self.recent.len() == READINGS).then(|| Baseline {
             full_rate: was_full.then(|| self.highest(|reading| reading.bytes_per_second)),
@@ -114,22 +114,22 @@ impl Schedule {
         })
     }
 
-    pub fn has_worsened(&self) -> bool {
+    pub(crate) fn has_worsened(&self) -> bool {
         self.has_worsened
     }
 
     /// Forgets the recent intervals, because the traffic has paused.
-    pub fn on_pause(&mut self) {
+    pub(crate) fn on_pause(&mut self) {
         self.recent.clear();
     }
 
-    pub fn on_failure(&mut self, now: Mono) {
+    pub(crate) fn on_failure(&mut self, now: Mono) {
         self.trial_at = now + self.pause;
         self.pause = (BACKOFF * self.pause).min(PAUSE_MAX);
         self.has_worsened &= self.pause < PAUSE_MAX;
     }
 
-    pub fn on_success(&mut self, now: Mono) {
+    pub(crate) fn on_success(&mut self, now: Mono) {
         *self = Self {
             trial_at: now + BACKOFF * ROUTINE_PAUSE,
             pause: BACKOFF * BACKOFF * ROUTINE_PAUSE,

@@ -43,24 +43,24 @@ pub(super) struct Trial {
 
 impl Trial {
     /// Returns `None` if the candidate cannot win, because it is not shorter and there is no transfer to measure it with.
-    pub fn new(original: Path, candidate: Path, baseline: Baseline, is_shorter: bool) -> Option<Self> {
+    pub(crate) fn new(original: Path, candidate: Path, baseline: Baseline, is_shorter: bool) -> Option<Self> {
         let trial =
             Self { original, candidate, baseline, is_shorter, glance_at: None, intervals: 0, faster: 0, alike: 0 };
         (is_shorter || baseline.full_rate.is_some()).then_some(trial)
     }
 
-    pub fn plan_glance(&mut self, alarm: &mut Alarm, round_trip: Duration) {
+    pub(crate) fn plan_glance(&mut self, alarm: &mut Alarm, round_trip: Duration) {
         let glance = GLANCE_MIN.max(GLANCE_RTTS * round_trip);
         self.glance_at = Some(alarm.now + glance);
         alarm.ring_in(glance);
     }
 
-    pub fn has_collapsed(&self, bytes_per_second: f64) -> bool {
+    pub(crate) fn has_collapsed(&self, bytes_per_second: f64) -> bool {
         self.baseline.full_rate.is_some_and(|old_rate| bytes_per_second < COLLAPSED * old_rate)
     }
 
     /// Records an interval on the candidate, and returns the verdict once there is one.
-    pub fn judge(&mut self, reading: Reading) -> Option<Verdict> {
+    pub(crate) fn judge(&mut self, reading: Reading) -> Option<Verdict> {
         self.intervals += 1;
         let Some(old_rate) = self.baseline.full_rate else {
             let is_lossy = reading.loss > self.baseline.loss + ADDED_LOSS_MAX;

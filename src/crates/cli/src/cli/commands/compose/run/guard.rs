@@ -20,7 +20,7 @@ pub(super) struct PolicyGuard {
 
 impl PolicyGuard {
     /// `ids` has the peers of the file that are bootstrapped.
-    pub fn new(job: &Job, live: &Live, ids: &BTreeMap<String, PeerId>) -> Self {
+    pub(crate) fn new(job: &Job, live: &Live, ids: &BTreeMap<String, PeerId>) -> Self {
         let is_settled = |name: &String| {
             let listed = job.file.peers.iter().find(|peer| same_name(&peer.name, name));
             let mut members = live.peers.iter().filter(|peer| same_name(&peer.name, name));
@@ -36,7 +36,7 @@ impl PolicyGuard {
     }
 
     /// Splits the steps on peers into those that come first, and those that a revert can undo.
-    pub fn arrange(&self, mut steps: Vec<Step>) -> (Vec<Step>, Vec<Step>) {
+    pub(crate) fn arrange(&self, mut steps: Vec<Step>) -> (Vec<Step>, Vec<Step>) {
         steps.order_by_key(|step| !matches!(step.work, Work::Policy(_)));
         steps.into_iter().partition(|step| match step.work {
             Work::Policy(_) => self.precedes_joins,
@@ -46,7 +46,7 @@ impl PolicyGuard {
     }
 
     /// Returns the reason for which no further step may run.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         if self.has_failed { Err("the policy of the cluster was not set".to_owned()) } else { Ok(()) }
     }
 }

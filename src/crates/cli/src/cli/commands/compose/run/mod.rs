@@ -45,7 +45,7 @@ const OPTIONAL_PEERS_MAX: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A compose plan that is ready to be executed, with the options of the command.
-pub struct Job {
+pub(crate) struct Job {
     pub purpose: String,
     /// The backup that a rollback restores.
     pub restores: Option<PathBuf>,
@@ -69,7 +69,7 @@ pub struct Job {
 
 impl Job {
     /// Says how to finish an incomplete run. A rollback names its file, because it has saved a newer backup by then.
-    pub fn retry_advice(&self) -> String {
+    pub(crate) fn retry_advice(&self) -> String {
         match &self.restores {
             Some(path) => format!("run `arctic compose rollback {}`", shell_word(&path.to_string_lossy())),
             None => "apply the file again".to_owned(),
@@ -78,7 +78,7 @@ impl Job {
 
     /// Returns the members that this run can do without, because they are unlisted or unreachable. Target peers come first.
     /// A change of the cluster's policy concerns every member.
-    pub fn optional_peers(&self, live: &Live, contacts: &[Contact]) -> Vec<PeerId> {
+    pub(crate) fn optional_peers(&self, live: &Live, contacts: &[Contact]) -> Vec<PeerId> {
         if self.plan.changes.iter().any(|change| change.kind == "policy") {
             return vec![];
         }
@@ -90,7 +90,7 @@ impl Job {
         optional
     }
 
-    pub fn plan(&mut self, live: &Live, contacts: &[Contact]) -> Plan {
+    pub(crate) fn plan(&mut self, live: &Live, contacts: &[Contact]) -> Plan {
         if self.is_rollback {
             self.file.policy = arctic_compose::reverted_policy(live, &self.reverts);
         }
@@ -115,7 +115,7 @@ fn deleted_services(plan: &Plan) -> BTreeSet<ServiceId> {
 
 /// The outcome of executing a compose plan.
 #[derive(Default)]
-pub struct RunSummary {
+pub(crate) struct RunSummary {
     pub done: Vec<String>,
     pub failed: Vec<(String, CliError)>,
     /// The title of each skipped step of a compose plan, with the reason.
@@ -132,7 +132,7 @@ enum NotDone {
     Failed(CliError),
 }
 
-pub struct Run<'a> {
+pub(crate) struct Run<'a> {
     globals: &'a Globals,
     session: &'a mut CliSession,
     job: &'a Job,
@@ -175,7 +175,7 @@ pub struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub fn new(
+    pub(crate) fn new(
         globals: &'a Globals,
         survey: &'a mut Survey,
         job: &'a Job,
@@ -230,7 +230,7 @@ impl<'a> Run<'a> {
 
     /// Executes all steps of a compose plan: first those that change peers, one at a time, and then those that change
     /// services, in stages of concurrent steps.
-    pub async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
+    pub(crate) async fn all(&mut self, steps: Vec<Step>) -> Result<RunSummary, CliError> {
         self.total = steps.len();
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_on_peers);
         let (on_peers, on_sites) = self.policy.arrange(on_peers);
@@ -326,7 +326,7 @@ impl<'a> Run<'a> {
     }
 
     /// Releases the cluster lock and syncs, so that every peer accepts writes again immediately.
-    pub async fn finish(mut self) -> Result<(), CliError> {
+    pub(crate) async fn finish(mut self) -> Result<(), CliError> {
         let Some(lease) = self.lease.take() else { return Ok(()) };
         let released = lease.release_lock(self.session).await;
         self.sync().await;
