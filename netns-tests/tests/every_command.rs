@@ -62,7 +62,6 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent reload", "needs a supervisor: tests/small_hosts.rs"),
     ("arctic agent clear", "needs a stopped agent: tests/leaks.rs"),
     ("arctic agent guard", "needs a stopped agent: tests/boot_guard.rs"),
-    ("arctic agent prepare-downgrade", "needs a stopped agent: tests/boot_guard.rs"),
     ("arctic agent install *", "needs systemd: scripts/systemd-check"),
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),

@@ -192,8 +192,8 @@ impl Endpoint {
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
-    /// Returns whether this API endpoint serves other agents or health checks. Such an endpoint must accept plain HTTP, because
-    /// agents of earlier releases use nothing else.
+    /// Returns whether this API endpoint serves other agents or health checks. Such an endpoint accepts plain HTTP, because
+    /// a handshake protects itself, and a health check has no secret.
     pub(super) fn is_for_agents(&self) -> bool {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer, Probe};
         matches!(self.group, Gossip | HandshakeKnownPeer | HandshakeNewPeer | Probe)

@@ -351,12 +351,13 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     });
     let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
-    forwarding.peers.retain(|peer, _| !desired.refused.contains(peer));
     forwarding.own_networks.clone_from(&desired.own_networks);
     forwarding.policy.clone_from(&desired.policy);
-    let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
+    let is_down =
+        |target: &PeerId| desired.refused.contains(target) || desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
+    forwarding.peers.retain(|peer, _| !desired.refused.contains(peer));
     let guarded = || desired.services.iter().filter(|s| s.body.fail_closed && desired.is_source_of(s));
     if let Some(local) = desired.local.filter(|_| carried.iter().any(|s| !outgoing.contains(&s.id))) {
         // Include inactive fail-closed services, so that incoming traffic that matches their routes is dropped instead

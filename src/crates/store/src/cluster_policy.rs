@@ -183,6 +183,10 @@ impl View<'_> {
         let mut all =
             Vec::from_iter(wanted.filter(|_| same.is_empty()).map(|id| (kind::POLICY_STATE, id, Some(json!(state)))));
         all.extend(outdated.into_iter().map(|id| (kind::POLICY_STATE, id, None)));
+
+        // Release 0.7.0 would go on enforcing a policy that this host has published in the form of 0.3.0.
+        let whole = self.live_heads(kind::CLUSTER_POLICY)?.into_iter().filter(|(key, _)| key.owner == own);
+        all.extend(whole.map(|(key, _)| (kind::CLUSTER_POLICY, key.id, None)));
         Ok(all)
     }
 
@@ -359,6 +363,7 @@ mod tests {
         assert_eq!(rules(&store), expected);
         assert_eq!(store.read(|v| v.cluster_policy_needs(peer_id)).unwrap(), (false, false));
         assert_eq!(store.read(|v| v.meta::<Value>(WHOLE_POLICY)).unwrap(), None);
+        assert!(store.read(|v| v.live_heads(kind::CLUSTER_POLICY)).unwrap().is_empty(), "the old record is withdrawn");
         let published = store.read(|v| v.records_of(kind::POLICY_STATE)).unwrap();
         assert_eq!(
             published[0].body_as::<PolicyState>().unwrap().policy(),

@@ -243,7 +243,7 @@ mod tests {
     fn supplied_files_may_have_byte_order_marks_and_crlf_and_may_be_one_file() {
         let ((dir, certificate, key), (_, issuer, _)) = (created(), created());
         let windows = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
-        assert_eq!(supplied(&windows(&certificate), &windows(&key)).unwrap(), own(dir.path()));
+        assert_eq!(supplied(windows(&certificate), &windows(&key)).unwrap(), own(dir.path()));
         let all = [&certificate, &issuer, &key].map(String::as_str).map(windows).concat();
         assert_eq!(supplied(&all, &all).unwrap().len(), 2);
     }

@@ -194,6 +194,7 @@ impl Member {
         }
         approval::expire_approvals(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
+        super::ledger::tunnel_keys::warn_of_shared_keys(ledger)?;
         forget_unvouched_candidates(ledger, own, now)
     }
 }

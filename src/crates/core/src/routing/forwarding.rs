@@ -97,12 +97,9 @@ pub struct Forwarding {
     /// kernel.
     pub failed_open: BTreeSet<ServiceId>,
     /// Whether the host's forward and input rules judge what it delivers, as they do in the delivery mode `forward`.
-    #[doc(hidden)]
     pub asks_firewall: bool,
     /// The services of the whole cluster that carry TCP as packets. While there is none, the IP tunnel refuses all TCP.
-    #[doc(hidden)]
     pub tcp_as_packets: BTreeSet<ServiceId>,
-    #[doc(hidden)]
     pub inline: InlineTable,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
@@ -144,7 +141,9 @@ impl Forwarding {
     /// Returns the trusted peers that are the primary target or a fallback target of a service whose source peer is `local`.
     pub fn targets_of(&self, local: PeerId) -> BTreeSet<PeerId> {
         let outgoing = self.services.values().filter(|s| s.source == local);
-        outgoing.flat_map(ForwardedService::targets).filter(|target| self.peers.contains_key(target)).collect()
+        // A member that is refused for its release is missing from `peers`, and always unreachable.
+        let is_trusted = |target: &PeerId| self.peers.contains_key(target) || self.unreachable.contains(target);
+        outgoing.flat_map(ForwardedService::targets).filter(is_trusted).collect()
     }
 
     /// Returns whether any route applies only to packets that arrive on a service interface.

@@ -49,7 +49,6 @@ impl Onward {
 
     /// Returns the services that matter to `peer`. An automatic service is left out unless `peer` is one of its ends, or it can
     /// forward the traffic of another service.
-    #[doc(hidden)]
     pub fn concerning(peer: PeerId, cluster: &[Service]) -> Vec<Service> {
         let mut arrivals = BTreeSet::new();
         for Service { body, .. } in cluster {

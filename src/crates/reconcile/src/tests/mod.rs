@@ -276,6 +276,19 @@ fn a_service_with_an_unreachable_target_reports_it_and_keeps_its_rules() {
 }
 
 #[test]
+fn a_refused_target_gets_no_traffic_keeps_its_rules_and_is_watched_as_unreachable() {
+    let input = desired(vec![outgoing(10, "10.0.0.0/8")]);
+    let works = compiled(&input);
+    let refused = compiled(&Desired { refused: [peer_id(THERE)].into(), ..input });
+
+    assert_eq!(Vec::from_iter(refused.skipped.values().map(|skipped| skipped.reason)), ["TARGET_TOO_OLD"]);
+    assert_eq!(refused.routes, works.routes);
+    assert!(!refused.forwarding.peers.contains_key(&peer_id(THERE)));
+    assert!(refused.forwarding.unreachable.contains(&peer_id(THERE)));
+    assert_eq!(refused.forwarding.targets_of(peer_id(HERE)), [peer_id(THERE)].into());
+}
+
+#[test]
 fn the_target_captures_nothing_and_unshaped_peers_have_no_limit() {
     let mut incoming = service(10, peer_id(THERE), peer_id(HERE), vec![route(1, None, net("10.0.0.0/8"), 1)]);
     incoming.body.bandwidth_limit_mbps = 5;

@@ -103,7 +103,7 @@ mod tests {
         let credential = json!({"client_id": "cli_1", "description": "monitoring", "issuer_peer_id": "peer_1",
             "issuer_peer_name": "london"});
         assert_eq!(about(credential), "description=monitoring issuer_peer=london");
-        // Agents of earlier versions send only ids.
+        // An event that an earlier release stored has only ids.
         assert_eq!(
             about(json!({"client_id": "cli_1", "issuer_peer_id": "peer_1"})),
             "client_id=cli_1 issuer_peer_id=peer_1"

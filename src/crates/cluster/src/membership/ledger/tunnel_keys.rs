@@ -44,6 +44,17 @@ fn placeholder(peer: PeerId) -> X25519Public {
     X25519Public(Sha256::new().chain_update(PLACEHOLDER_DOMAIN).chain_update(peer.to_bytes()).finalize().into())
 }
 
+/// Logs each trusted peer that has no session because [`settle`] ignores its key.
+pub(crate) fn warn_of_shared_keys<L: LedgerView>(ledger: &L) -> Result<(), L::Error> {
+    for PeerRow { peer_id: peer, body, .. } in ledger.trusted_peers()? {
+        if body.is_some_and(|body| body.x25519_key == placeholder(peer)) {
+            tracing::warn!(%peer, "kcp and the IP tunnel are off for this peer, because another member publishes the same \
+                 X25519 key; delete the peer if this warning persists");
+        }
+    }
+    Ok(())
+}
+
 /// Resolves X25519 keys that several `peers` publish: the peer with a proof keeps the key, and the others get a placeholder.
 /// Unless exactly one has a proof, nobody keeps the key, because one peer's traffic must not be mistaken for another's.
 pub(crate) fn settle<L: LedgerView + ?Sized>(ledger: &L, peers: &mut [PeerRow]) -> Result<(), L::Error> {

@@ -1,7 +1,7 @@
 //! The source networks in the `from` clause of a rule.
 //!
 //! The stored format of a policy lists only peers there. A network is therefore stored as a peer that has the network as
-//! its name, and a key that no host can have. Earlier releases can show such a rule, and it never matches there.
+//! its name, and a key that no host can have.
 
 use super::{FindPeer, PeerId, Policy, PolicyPeer, PolicyRule, PublicKey, parse_network, unquoted};
 use ipnet::IpNet;
