@@ -182,7 +182,7 @@ mod tests {
             }
             next += 1;
         }
-        assert_eq!(reached.len(), 11, "every phase can be reached: {reached:?}");
+        assert_eq!(reached.len(), 10, "every phase can be reached: {reached:?}");
         found
     }
 

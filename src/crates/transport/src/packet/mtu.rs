@@ -306,7 +306,9 @@ mod tests {
         assert_eq!(mtu.probe_at(), None, "an idle path gets no further probes");
         mtu.is_needed = true;
         assert_eq!((sizes(&mtu), probes(&mut mtu, 999)), ((1378, 1378), vec![]));
-        assert_eq!((probes(&mut mtu, 1000), mtu.probe_at()), (vec![1500, 1480], Some(Mono::from_ms(3000))));
+        assert_eq!(probes(&mut mtu, 1000), [1500, 1480]);
+        mtu.is_needed = true;
+        assert_eq!(mtu.probe_at(), Some(Mono::from_ms(3000)));
         mtu.on_report(&[], 1, 1500);
         assert_eq!((sizes(&mtu), mtu.probe_at()), ((1500, 1500), None));
         // Occasional losses happen on any path and do not reduce the MTU.

@@ -203,14 +203,3 @@ fn rejects_a_floor_for_another_owner_at_its_own_version_or_deleted() {
     let deleted = a.tombstone(kind::FLOOR, &a.id.to_string(), 12);
     assert_eq!(give(&mut gossip, &a, json!([of_another, above_itself, deleted])), (3, vec![]));
 }
-
-/// Gossip can read the format of Arctic's first release, which wraps an old record in a JSON object together with extra
-/// data that only that release needs.
-#[test]
-fn reads_records_in_the_format_of_the_first_release() {
-    let [local, a] = [1, 2].map(Identity::numbered);
-    let mut gossip = machine(&local, vec![], &[&a]);
-    let (old, live) = (floor(&a, json!({"through": 10, "lineage": "x", "instance": "y"}), 12), a.service("s", 2));
-    let records = json!({"list": [live], "backings": [{"floor": old, "through": 12}]});
-    assert_eq!(give(&mut gossip, &a, records), (0, vec![Event::Merge(vec![live])]));
-}

@@ -210,12 +210,12 @@ fn garbage_collects_the_older_half_of_too_many_tombstones() {
 /// Arctic's first release misreads a floor: it rejects all of the owner's records below that version, not only
 /// tombstones. A rewritten `floor` record must therefore still parse in that release, but show it a floor of 0.
 #[test]
-fn rewrites_a_floor_of_the_first_release_so_that_that_release_ignores_it() {
+fn a_floor_that_the_first_release_stored_still_counts() {
     let world = World::of(1);
     let [zero] = &world.agents[..] else { unreachable!() };
     let old = serde_json::json!({"through": 2, "lineage": "a", "instance": "b"});
     zero.ledger.put_own(&zero.author, kind::FLOOR, &zero.id().to_string(), &old).unwrap();
     trim_tombstones(&zero.ledger, &zero.author).unwrap();
     let floors = zero.ledger.records_of(kind::FLOOR).unwrap();
-    assert_eq!(floors[0].body, serde_json::json!({"tombstones": 2, "through": 0, "lineage": "", "instance": ""}));
+    assert_eq!(floors[0].body_as::<arctic_core::wire::record::FloorBody>().unwrap().version(), 2);
 }
