@@ -326,8 +326,8 @@ fn assert_agent_ports_are_forbidden(world: &World) {
     }
     wait_for_metric("forbidden", tried, forbidden);
     assert_eq!(connections(london, "opened"), opened);
-    // One address is missing from the count, because the agent's ports at its advertised endpoint are not captured.
-    wait_for_metric("forbidden packets", 2 * (all.len() as u64 - 1), || {
+    // One packet is missing from the count, because the tunnel's port at the advertised endpoint is not captured.
+    wait_for_metric("forbidden packets", 2 * all.len() as u64 - 1, || {
         metric(tokyo, "arctic_tunnel_drops_total", &["tunnel_forbidden_destination"])
     });
     // Other programs on the target host are ordinary destinations.
