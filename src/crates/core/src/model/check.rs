@@ -128,6 +128,7 @@ pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("kernel.tun", Fail, "the kernel provides a TUN device for the IP tunnel"),
     ("port.api", Fail, "the API port is free"),
     ("port.tproxy", Fail, "the port for the tcp transport is free"),
+    ("port.kcp", Fail, "the port for the kcp transport is free"),
     ("port.iptun", Fail, "the port for the IP tunnel is free"),
     ("data.writable", Fail, "the data directory is writable"),
     ("clock.host", Fail, "this host's clock is not earlier than the date of the arctic binary"),

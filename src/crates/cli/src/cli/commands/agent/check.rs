@@ -78,7 +78,7 @@ impl Line {
             "IPTUN_PORT" => "port.iptun",
             "DATA_DIR" => "data.writable",
             "clock" => "clock.host",
-            // The remaining lines are informational and cannot fail.
+            // The remaining lines are informational, or concern only an upgrade.
             _ => return None,
         };
         let found = |fix: &String| Finding::new(id, self.text.as_str(), fix.as_str()).into();
@@ -117,7 +117,12 @@ pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
 
 /// Runs the host checks that `arctic doctor` shows when no agent is running.
 pub(crate) async fn host_checks(roots: &TrustRoots) -> Vec<Check> {
-    examine(roots).await.iter().filter_map(Line::check).collect()
+    let mut checks = Vec::from_iter(examine(roots).await.iter().filter_map(Line::check));
+    // The kcp transport shares the IP tunnel's port, whose check reports a failure for both.
+    if checks.contains(&Check::passed("port.iptun")) {
+        checks.push(Check::passed("port.kcp"));
+    }
+    checks
 }
 
 /// Checks the agent settings on this host for `arctic doctor`. The CLI does this itself, because an agent that has not
@@ -157,6 +162,9 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
         lines.push(port(which, &config, runs).await);
     }
     lines.push(data(&config, roots));
+    if let Err(old) = arctic_node::check_upgrade(&config.data_dir) {
+        lines.push(Line::wrong("members", old.to_string(), "arctic peers list"));
+    }
     if let Err(e) = supplied_certificate(&config) {
         lines.push(Line::wrong("settings", e.to_string(), "Correct the file, or remove API_TLS_CERT and API_TLS_KEY."));
     }
