@@ -154,6 +154,13 @@ fn is_attached(link: &LinkHeader) -> bool {
 }
 
 pub(crate) fn set_persistent(file: &File, is_persistent: bool) -> io::Result<()> {
+    // Most kernels let every user attach to a persistent device that has no owner.
+    let owner = libc::c_ulong::from(arctic_host::system::own_user());
+    // SAFETY: TUNSETOWNER takes an integer rather than a pointer, and the descriptor is open.
+    if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOWNER, owner) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+
     // SAFETY: TUNSETPERSIST takes an integer rather than a pointer, and the descriptor is open.
     let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(is_persistent)) };
     if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
