@@ -233,27 +233,21 @@ fn the_certificate_outlasts_a_restart_and_a_reload_takes_a_supplied_one_without_
 }
 
 #[test]
-fn restricting_plain_http_satisfies_doctor_and_shuts_out_no_peer() {
+fn a_public_address_gets_only_the_probes_in_plain_http_and_no_peer_is_shut_out() {
     require!(PRODUCT);
     let sites = Sites::new("https-from");
     let TwoSites { london, tokyo, .. } = &sites.0;
     london.ip("address add 203.0.113.1/24 dev to-tokyo").unwrap();
     tokyo.ip("address add 203.0.113.2/24 dev to-london").unwrap();
     let (operator, license) = (sites.cli(london), sites.path("license.json"));
-    let exposure = || {
-        let checks: Value = serde_json::from_str(&run(&operator, "api GET /v1/doctor").stdout).unwrap();
-        checks["checks"].as_array().unwrap().iter().find(|check| check["id"] == "api.exposed").unwrap()["status"]
-            .clone()
-    };
     let from_public = |scheme: &str, path: &str| curl(tokyo, &format!("-k {scheme}://203.0.113.1:{API_PORT}{path}"));
-    let open = sites.agent(london, &[]);
+    let open = sites.agent(london, &[("PLAIN_HTTP_FROM", "any")]);
     up_and_join((&operator, "london"), &[], &license).unwrap();
-    assert_eq!((exposure(), from_public("http", "/metrics")), ("warn".into(), 200));
+    assert_eq!(from_public("http", "/metrics"), 200);
     open.stop().unwrap();
 
     let _agents = [(london, "203.0.113.1"), (tokyo, "203.0.113.2")]
-        .map(|(host, address)| sites.agent(host, &[("PLAIN_HTTP_FROM", "private"), ("ADVERTISE_ENDPOINTS", address)]));
-    assert_eq!(exposure(), "pass");
+        .map(|(host, address)| sites.agent(host, &[("ADVERTISE_ENDPOINTS", address)]));
     let paths = ["/livez", "/v1/cluster/identity", "/ui/", "/v1/peers", "/metrics"];
     assert_eq!(paths.map(|path| from_public("http", path)), [200, 200, 403, 403, 403]);
     assert_eq!(paths.map(|path| from_public("https", path)), [200, 200, 200, 401, 401]);
@@ -262,4 +256,8 @@ fn restricting_plain_http_satisfies_doctor_and_shuts_out_no_peer() {
     ok(&operator, &format!("routes add {SERVER_NET} --via tokyo --wait"));
     assert!(ok(&operator, "services list --peer tokyo").contains("london-to-tokyo"));
     ok(&operator, "peers list --url http://203.0.113.2");
+
+    let (_, to_stranger) = netns_tests::agent::http_get(tokyo, ([203, 0, 113, 1], API_PORT).into(), "/readyz").unwrap();
+    assert!(to_stranger.contains(r#""checks":[]"#), "{to_stranger}");
+    assert!(ok(&operator, "health --readyz --url http://203.0.113.2").contains("license"));
 }

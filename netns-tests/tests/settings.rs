@@ -371,7 +371,8 @@ fn a_bootstrap_from_a_public_address_needs_the_recovery_token_or_a_setting() {
 fn an_internal_agent_shows_its_metrics_to_the_listed_addresses_only() {
     require!(PRODUCT);
     let site = Site::new("metrics");
-    let _agent = site.agent(&site.gateway, "internal", &[INTERNAL, ("METRICS_FROM", "10.70.0.2")]);
+    let _agent =
+        site.agent(&site.gateway, "internal", &[INTERNAL, ("METRICS_FROM", "10.70.0.2"), ("PLAIN_HTTP_FROM", "any")]);
     let scrape = |at: &str| http_get(&site.workstation, format!("{at}:8080").parse().unwrap(), "/metrics").unwrap();
     let (status, page) = scrape(PRIVATE);
     assert!(status == 200 && page.contains("arctic_build_info"), "{page}");

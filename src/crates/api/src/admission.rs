@@ -191,6 +191,13 @@ fn too_large(max_bytes: usize) -> Refused {
 }
 
 impl Request {
+    /// Returns whether the caller of a public API endpoint may see its details: it is nearby, or has authenticated over TLS.
+    pub(super) fn may_see_details(&self) -> bool {
+        // A wrong recovery token has been rejected already.
+        let is_authenticated = || self.headers.contains_key(HEADER_RECOVERY) || self.bearer().is_ok();
+        self.node().config().may_use_plain_http(self.source) || self.is_tls && is_authenticated()
+    }
+
     /// Rejects an operator's request in plain HTTP from an address that `PLAIN_HTTP_FROM` does not list.
     fn check_plain_http(&self) -> Result<(), Refused> {
         // Agents may use plain HTTP. A client gains nothing by claiming a signature, because its token is then ignored.

@@ -40,7 +40,8 @@ pub(crate) async fn ready(r: Request) -> ApiResult {
     let results: Vec<_> =
         own.into_iter().chain(reconcilers).chain(as_gateway).filter(|(name, _)| !excluded.contains(name)).collect();
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
-    let checks = results.into_iter().map(|(name, result)| {
+    let is_detailed = r.may_see_details();
+    let checks = results.into_iter().filter(|_| is_detailed).map(|(name, result)| {
         let status = word(result.is_ok());
         ReadinessCheck { name: name.to_string(), status, message: result.unwrap_or_else(|e| e) }
     });

@@ -114,7 +114,6 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("recovery.token", Warn, "a recovery token exists"),
     ("config.settings", Fail, "every setting of the agent is valid and in effect"),
     ("config.permissions", Warn, "other users of this host cannot read the agent's secrets"),
-    ("api.exposed", Warn, "plain HTTP and /metrics are not open to everyone on a public address"),
     ("api.certificate", Warn, "the API's TLS certificate is valid and not about to expire"),
     ("notification.delivery", Warn, "this agent can post to every webhook"),
     ("credential.rotation", Warn, "no client logs in with an old secret that is about to expire"),

@@ -22,7 +22,6 @@ const ADVISORY: &[&str] = &[
     "fw.capture",
     "fw.uplink_open",
     "fw.delivery_open",
-    "api.exposed",
     "license.limits",
     "recovery.token",
     "kernel.feature",

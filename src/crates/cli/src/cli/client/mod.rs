@@ -23,7 +23,8 @@ use arctic_api_types::responses::Token;
 use arctic_core::model::{Endpoint, PeerId, PublicKey, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};
 use bytes::Bytes;
-use exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response};
+pub(crate) use exchange::HttpResponse;
+use exchange::{Connection, ExchangeError, PreparedRequest, exchange, trace_request, trace_response};
 use failures::{is_foreign, unreachable};
 use hyper::{
     Method,

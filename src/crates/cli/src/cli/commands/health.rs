@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::Globals,
-    client::{ApiRequest, read},
+    client::{ApiRequest, HttpResponse, read},
     errors::{CliError, Exit},
     names::sort_by_name,
     output::{self, or_empty},
@@ -26,11 +26,8 @@ pub(crate) async fn health(globals: &Globals, readyz: bool, gateway: bool) -> Re
         true => "/readyz",
         false => "/livez",
     };
-    let response = session
-        .client
-        .send(&ApiRequest::get(path).public().no_failover())
-        .await
-        .map_err(|e| session.explain_guess(e))?;
+    let response =
+        probe(&session, || ApiRequest::get(path).no_failover()).await.map_err(|e| session.explain_guess(e))?;
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     if !body.is_object() || body[key!(ErrorBody.error)].is_string() {
         return Err(CliError::from_response(response.status, &response.body, response.header("x-request-id")));
@@ -50,6 +47,18 @@ pub(crate) async fn health(globals: &Globals, readyz: bool, gateway: bool) -> Re
         error = error.with_fact("failing", failing.join(", "));
     }
     Err(error)
+}
+
+/// Sends a health probe. An agent lists its checks to a public address only with a credential, so the probe is then repeated with one.
+pub(super) async fn probe(session: &CliSession, request: impl Fn() -> ApiRequest) -> Result<HttpResponse, CliError> {
+    let anonymous = session.client.send(&request().public()).await?;
+    let body: Value = serde_json::from_slice(&anonymous.body).unwrap_or_default();
+    if !body[key!(Readiness.checks)].as_array().is_some_and(Vec::is_empty) {
+        return Ok(anonymous);
+    }
+
+    // The status alone is a valid result for an operator who is not logged in.
+    Ok(session.client.send(&request()).await.unwrap_or(anonymous))
 }
 
 fn health_text(status: &str, checks: &[ReadinessCheck]) -> String {

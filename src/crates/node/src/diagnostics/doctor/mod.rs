@@ -6,7 +6,6 @@ mod beside;
 mod bypass;
 pub(crate) mod certificate;
 mod endpoints;
-mod exposure;
 mod firewall;
 mod paths;
 mod silence;
@@ -171,7 +170,6 @@ impl Doctor {
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
         let mut found =
             permission_checks([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]);
-        found.extend(self.exposure_check(&peers).await);
         found.extend(self.single_address_check(&peers));
         found.extend(route_checks(&ours, &self.store.read(|v| v.services())?));
         found.extend(pause_checks(&self.store.read(|v| v.pause())?, &ours));

@@ -37,8 +37,8 @@ pub const SETTINGS: &[(&str, &str, &str)] = &[
     ("PARENT_INTERFACE", "default route's interface", "parent of the MACVLAN interfaces of services"),
     ("API_ACCESS", "public", "public, or internal to reject remote operators"),
     ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
-    ("METRICS_FROM", "any; none if internal", "networks that may read /metrics without a token"),
-    ("PLAIN_HTTP_FROM", "any", "networks that may use plain HTTP; also limits /metrics"),
+    ("METRICS_FROM", "PLAIN_HTTP_FROM; none if internal", "networks that may read /metrics without a token"),
+    ("PLAIN_HTTP_FROM", "private", "networks that may use plain HTTP"),
     ("API_TLS_CERT", "self-signed", "PEM file with the certificate chain for HTTPS"),
     ("API_TLS_KEY", "self-signed", "PEM file with the private key for HTTPS"),
     ("FWMARK_MASK", "0xfff00000", "fwmark bits that only Arctic uses on this host"),
@@ -117,7 +117,7 @@ impl Default for Config {
             api_access: ApiAccess::default(),
             bootstrap_from: None,
             metrics_from: None,
-            plain_http_from: Sources::ANY,
+            plain_http_from: Sources::PRIVATE,
             api_tls_cert: None,
             api_tls_key: None,
             api_certificate: None,
@@ -207,7 +207,7 @@ impl Config {
 
     /// Returns whether an operator at this address may use plain HTTP. Loopback traffic never leaves the host.
     pub fn may_use_plain_http(&self, client: IpAddr) -> bool {
-        client.to_canonical().is_loopback() || self.plain_http_from.contains(client)
+        client.to_canonical().is_loopback() || self.plain_http_from.contains_nearby(client)
     }
 
     fn admits(&self, setting: Option<&Sources>, if_public: &Sources, client: IpAddr) -> bool {
@@ -307,6 +307,14 @@ mod tests {
         assert!(read("ADVERTISE_ENDPOINTS", "a:1, b:2").unwrap().advertise_endpoints.len() == 2);
         let bare = read("ADVERTISE_ENDPOINTS", "fd90::1:1234").unwrap().advertise_endpoints;
         assert_eq!(bare, ["[fd90::1:1234]:8080".parse().unwrap()]);
+        for (client, is_admitted) in [("10.0.0.1", true), ("100.64.0.1", true), ("203.0.113.1", false)] {
+            let (config, client) = (Config::default(), client.parse().unwrap());
+            assert_eq!(
+                [config.may_use_plain_http(client), config.may_read_metrics(client)],
+                [is_admitted; 2],
+                "{client}"
+            );
+        }
         let closed = read("PLAIN_HTTP_FROM", "none").unwrap();
         let allowed = ["::ffff:127.0.0.1", "10.0.0.1"].map(|client| closed.may_use_plain_http(client.parse().unwrap()));
         assert_eq!(allowed, [true, false]);

@@ -22,7 +22,17 @@ impl Sources {
         // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.
         let address = address.to_canonical();
         let is_private = address.is_loopback() || is_site_private(address);
-        self.any || self.private && is_private || self.networks.iter().any(|net| net.contains(&address))
+        self.private && is_private || self.names(address)
+    }
+
+    /// Like [`Self::contains`], but `private` also covers link-local addresses, and 100.64.0.0/10, which VPNs use.
+    pub(crate) fn contains_nearby(&self, address: IpAddr) -> bool {
+        self.private && !is_public_address(address.to_canonical()) || self.names(address)
+    }
+
+    /// Returns whether the set contains the address even without the word `private`.
+    pub fn names(&self, address: IpAddr) -> bool {
+        self.any || self.networks.iter().any(|net| net.contains(&address.to_canonical()))
     }
 }
 

@@ -208,7 +208,7 @@ fn is_starting(checks: &[ReadinessCheck]) -> bool {
 
 /// Adds the readiness checks from `/readyz` to the status report, and returns whether the agent is ready.
 async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
-    let Ok(response) = session.client.send(&ApiRequest::get("/readyz").public()).await else { return false };
+    let Ok(response) = super::health::probe(session, || ApiRequest::get("/readyz")).await else { return false };
     match Received::<Readiness>::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {
         Ok(readiness) => {
             for check in readiness.checks.iter().filter(|check| check.status == "fail") {
