@@ -368,6 +368,32 @@ fn a_bootstrap_from_a_public_address_needs_the_recovery_token_or_a_setting() {
 }
 
 #[test]
+fn only_root_claims_an_agent_from_its_host_and_up_refuses_a_cluster_from_elsewhere() {
+    require!(PRODUCT);
+    let site = Site::new("founder");
+    let _agent = site.agent(&site.gateway, "default", &[]);
+    let post_as = |user: &str| {
+        let mut curl = site.gateway.command("setpriv");
+        curl.args(["--reuid", user, "curl", "-s", "-H", "Content-Type: application/json", "-d"]);
+        curl.arg(std::fs::read_to_string(&site.license).unwrap())
+            .arg("http://localhost:8080/v1/bootstrap?dry_run=true");
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+    };
+    let (to_user, to_root) = (post_as("65533"), post_as("0"));
+    assert!(to_user.contains("the caller is not root") && to_root.contains("license_id"), "{to_user} {to_root}");
+
+    let url = format!("http://{PRIVATE}:8080");
+    let neighbour = site.operator(&site.workstation, "desk");
+    neighbour.run(&["bootstrap", "--url", &url, "--license-file", &site.license]).unwrap().ok().unwrap();
+
+    let root = site.operator(&site.gateway, "root");
+    let refused = root.run(&["up", "--no-invite"]).unwrap();
+    assert!(refused.exit != 0 && refused.stderr.contains("bootstrapped from 10.70.0.2"), "{refused:?}");
+    root.run(&["login"]).unwrap().ok().unwrap();
+    root.run(&["up", "--no-invite"]).unwrap().ok().unwrap();
+}
+
+#[test]
 fn an_internal_agent_shows_its_metrics_to_the_listed_addresses_only() {
     require!(PRODUCT);
     let site = Site::new("metrics");

@@ -52,7 +52,7 @@ pub(super) async fn serve(
     params: Vec<(String, String)>,
     request: hyper::Request<Body>,
 ) -> Response {
-    let Connected { source, request_id, is_tls, channel_key } = connected(&request);
+    let Connected { source, source_port, request_id, is_tls, channel_key } = connected(&request);
     let (mut parts, body) = request.into_parts();
     let query = Query::parse(parts.uri.query().unwrap_or("")).unwrap_or_default();
     let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
@@ -68,6 +68,7 @@ pub(super) async fn serve(
         request_id,
         caller: Caller::Anonymous,
         source,
+        source_port,
         is_tls,
         channel_key,
         target: None,

@@ -31,6 +31,8 @@ const WAIT_DEFAULT_S: u64 = 30;
 #[derive(Clone, Copy)]
 pub(super) struct Connected {
     pub(super) source: IpAddr,
+    /// The port of the caller's socket, unless the request came on a channel.
+    pub(super) source_port: Option<u16>,
     pub(super) request_id: RequestId,
     pub(super) is_tls: bool,
     /// The identity key that the calling peer proved in the TLS handshake, if the request came on a channel.
@@ -51,6 +53,8 @@ pub(super) struct Request {
     pub(super) request_id: RequestId,
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
+    /// The port of the caller's socket, unless the request came on a channel.
+    pub(super) source_port: Option<u16>,
     pub(super) is_tls: bool,
     /// The identity key that the calling peer proved in the TLS handshake, if the request came on a channel.
     pub(super) channel_key: Option<PublicKey>,

@@ -36,7 +36,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use std::{
     convert::Infallible,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -92,8 +92,7 @@ pub(super) async fn run(api: Arc<Api>, mut listener: BoxListener, shutdown: Canc
             tracing::debug!(%source, "rejected an API connection, because {CONNECTIONS_MAX} other source addresses each have one open");
             continue;
         };
-        let connection =
-            serve_connection(api.clone(), router.clone(), tls.clone(), stream, source.ip(), shutdown.clone());
+        let connection = serve_connection(api.clone(), router.clone(), tls.clone(), stream, source, shutdown.clone());
         connections.spawn(async move {
             if slot.run(connection).await.is_none() {
                 tracing::debug!(%source, "closed an API connection at the connection limit, because its source address had the most \
@@ -116,16 +115,17 @@ async fn serve_connection(
     router: Router,
     tls: Arc<ServerConfig>,
     stream: BoxStream,
-    source: IpAddr,
+    client: SocketAddr,
     shutdown: CancellationToken,
 ) {
+    let source = client.ip();
     let serving = async {
         let sniffing = tokio::time::timeout(HEAD_READ_TIMEOUT, sniff(stream, tls));
         let Some(sniffed) = shutdown.run_until_cancelled(sniffing).await else { return Ok(()) };
         let reachability = api.node.reachability();
         let handed_over = match sniffed?? {
             Sniffed::Http { stream, is_tls } => {
-                let origin = Origin { source, is_tls, channel_key: None };
+                let origin = Origin { source, source_port: Some(client.port()), is_tls, channel_key: None };
                 return serve_http(api, router, stream, origin, &shutdown).await.map_err(std::io::Error::other);
             }
             Sniffed::Channel(begun) => shutdown.run_until_cancelled(reachability.accept_channel(*begun, source)).await,
@@ -142,13 +142,14 @@ async fn serve_connection(
 #[derive(Clone, Copy)]
 struct Origin {
     source: IpAddr,
+    source_port: Option<u16>,
     is_tls: bool,
     channel_key: Option<PublicKey>,
 }
 
 async fn serve_channel(api: Arc<Api>, router: Router, inbound: Inbound, shutdown: CancellationToken) {
     let Inbound { stream, source, key, is_trusted } = inbound;
-    let origin = Origin { source, is_tls: true, channel_key: Some(key) };
+    let origin = Origin { source, source_port: None, is_tls: true, channel_key: Some(key) };
     let (requests, window) =
         if is_trusted { (REQUESTS_MAX, WINDOW_BYTES) } else { (UNTRUSTED_REQUESTS_MAX, UNTRUSTED_WINDOW_BYTES) };
     let running = RunningRequests::default();
@@ -208,11 +209,11 @@ async fn drain_at<C: Future<Output = hyper::Result<()>>>(
 async fn answer(
     api: Arc<Api>,
     router: Router,
-    Origin { source, is_tls, channel_key }: Origin,
+    Origin { source, source_port, is_tls, channel_key }: Origin,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let request_id = api.mint_request_id();
-    request.extensions_mut().insert(Connected { source, request_id, is_tls, channel_key });
+    request.extensions_mut().insert(Connected { source, source_port, request_id, is_tls, channel_key });
     let is_short_heartbeat = channel_key.is_some() && request.headers().contains_key(HEADER_UNCHANGED);
     let span = tracing::error_span!(parent: None, "request", %request_id);
     let Ok(mut response) = router.oneshot(request.map(Body::new)).instrument(span).await;

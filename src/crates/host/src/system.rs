@@ -24,3 +24,7 @@ pub fn disk_bytes(directory: &Path) -> io::Result<u64> {
 pub fn own_user() -> u32 {
     rustix::process::geteuid().as_raw()
 }
+
+pub fn is_root_or_own_user(user: u32) -> bool {
+    [0, own_user()].contains(&user)
+}

@@ -1,7 +1,7 @@
 //! Ensures that only one agent manages Arctic's kernel state in a network namespace.
 
 use super::{capability, sockets};
-use arctic_host::system::own_user;
+use arctic_host::system::is_root_or_own_user;
 use std::{
     io,
     os::{
@@ -57,7 +57,7 @@ fn foreign_holder(name: &SocketAddr) -> Option<String> {
     // SO_PEERCRED returns a `struct ucred`: process id, user id and group id.
     let ([process, user, _], _) = sockets::read_option(&stream, libc::SOL_SOCKET, libc::SO_PEERCRED).ok()?;
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let is_agent = [0, own_user()].contains(&user) || capability::has(&status, capability::NET_ADMIN);
+    let is_agent = is_root_or_own_user(user) || capability::has(&status, capability::NET_ADMIN);
     (!is_agent).then(|| format!("process {process} of user {user}"))
 }
 

@@ -15,7 +15,9 @@ use std::{
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_MARK: u16 = 15;
+const TCP_ESTABLISHED: u8 = 1;
 const TCP_LISTEN: u8 = 10;
+const SOCKET_TABLES: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
 /// The column of `/proc/net/tcp` that holds the user id.
 const OWNER_COLUMN: usize = 7;
 /// The sizes of `inet_diag_sockid` and `inet_diag_msg`.
@@ -29,7 +31,7 @@ pub(crate) fn server_ports() -> io::Result<BTreeSet<u16>> {
     let range: Vec<u16> = range.split_whitespace().filter_map(|port| port.parse().ok()).collect();
     let is_ephemeral = |port: u16| matches!(range[..], [first, last] if (first..=last).contains(&port));
     let mut ports = BTreeSet::new();
-    for path in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
+    for path in SOCKET_TABLES {
         let file = match File::open(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
@@ -44,6 +46,31 @@ pub(crate) fn server_ports() -> io::Result<BTreeSet<u16>> {
         }
     }
     Ok(ports)
+}
+
+/// Returns the user whose socket is connected from `client` to `server_port`, unless several users have such a socket.
+pub(crate) fn user_of(client: SocketAddr, server_port: u16) -> io::Result<Option<u32>> {
+    let is_client =
+        |end: SocketAddr| end.ip().to_canonical() == client.ip().to_canonical() && end.port() == client.port();
+    let mut users = BTreeSet::new();
+
+    for path in SOCKET_TABLES {
+        let table = match fs::read_to_string(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            table => table?,
+        };
+        for columns in table.lines().map(|line| Vec::from_iter(line.split_whitespace())) {
+            let [_, local, remote, state, ..] = columns[..] else { continue };
+            if parse_end(local).is_some_and(is_client) && parse_end(remote).is_some_and(|end| end.port() == server_port)
+            {
+                // The kernel shows a socket that its program has closed as root's.
+                let is_open = u8::from_str_radix(state, 16) == Ok(TCP_ESTABLISHED);
+                users.insert(columns.get(OWNER_COLUMN).and_then(|user| user.parse().ok()).filter(|_| is_open));
+            }
+        }
+    }
+
+    Ok(users.pop_first().flatten().filter(|_| users.is_empty()))
 }
 
 /// Returns the local address in a line of `/proc/net/tcp`, if the line describes a listener.
@@ -126,5 +153,18 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let _connection = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         assert!(!server_ports().unwrap().contains(&listener.local_addr().unwrap().port()));
+    }
+
+    #[test]
+    fn the_user_of_a_connection_is_known_only_while_its_socket_is_open() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let stream = std::net::TcpStream::connect(server).unwrap();
+        let (_accepted, client) = listener.accept().unwrap();
+        assert_eq!(user_of(client, server.port()).unwrap(), Some(arctic_host::system::own_user()));
+        assert_eq!(user_of(client, server.port() ^ 1).unwrap(), None);
+
+        drop(stream);
+        assert_eq!(user_of(client, server.port()).unwrap(), None);
     }
 }

@@ -113,7 +113,8 @@ pub(super) async fn bootstrap(node: &Node, endpoints: Vec<Endpoint>) {
         features: Features::from_names([""; 0]).unwrap(),
     };
     let license = LicenseDocument::issue(&SigningKey::from_seed([42; 32]), terms).unwrap().as_value().clone();
-    let request = BootstrapRequest { license, name: None, description: None, endpoints, called_at: None };
+    let request =
+        BootstrapRequest { license, name: None, description: None, endpoints, called_at: None, founder: None };
     node.cluster().membership.bootstrap(request).await.unwrap();
 }
 

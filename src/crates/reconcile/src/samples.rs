@@ -31,6 +31,11 @@ pub fn is_container_bridge(name: &str) -> bool {
     name.starts_with("docker") || name.starts_with("podman") || name.strip_prefix("br-").is_some_and(is_network_id)
 }
 
+/// Returns whether an interface has a name that a manager of containers or virtual machines gives to its networks.
+pub fn leads_to_containers(name: &str) -> bool {
+    is_container_bridge(name) || VIRTUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// A list of interfaces, each as its index and its name.
 pub type Interfaces = Vec<(u32, String)>;
 
@@ -73,10 +78,7 @@ impl Attachment {
         } else if networks.is_empty() {
             // An interface without networks is skipped. It may be a port of a bridge or a bond, which the firewall does not see.
             return None;
-        } else if link.mac.is_none()
-            || is_container_bridge(name)
-            || VIRTUAL_PREFIXES.iter().any(|p| name.starts_with(p))
-        {
+        } else if link.mac.is_none() || leads_to_containers(name) {
             Role::Virtual
         } else {
             Role::Lan

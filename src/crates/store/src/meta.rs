@@ -11,13 +11,17 @@ use ipnet::IpNet;
 use rusqlite::OptionalExtension;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 pub(super) const CLUSTER: &str = "cluster";
 const LICENSE: &str = "license";
 const LICENSE_CLOCK: &str = "license_clock";
 pub(super) const OWN_VERSION: &str = "own_version";
 pub(super) const START_COUNTER: &str = "start_counter";
+const FOUNDER: &str = "founder";
 const LEAVING: &str = "leaving";
 pub(super) const CONTESTED: &str = "contested";
 const PENDING_CONFIRM: &str = "pending_confirm";
@@ -74,6 +78,11 @@ impl View<'_> {
     /// Returns the saved state of the license clock, which is the time against which the license's expiry is checked.
     pub fn license_clock<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
         self.meta(LICENSE_CLOCK)
+    }
+
+    /// Returns the address that has bootstrapped this agent, unless that caller was root on this host or had the recovery token.
+    pub fn founder(&self) -> Result<Option<IpAddr>, StoreError> {
+        self.meta(FOUNDER)
     }
 
     /// Returns whether this peer has announced that it is leaving the cluster but has not cleared its state yet.
@@ -230,6 +239,10 @@ impl Tx<'_> {
             self.forget_kept()?;
         }
         self.set_meta(PENDING_CONFIRM, &stored)
+    }
+
+    pub fn set_founder(&self, address: IpAddr) -> Result<(), StoreError> {
+        self.set_meta(FOUNDER, &address)
     }
 
     pub fn set_restored_from(&self, saved_at: Option<UnixTime>) -> Result<(), StoreError> {

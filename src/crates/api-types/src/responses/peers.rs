@@ -70,6 +70,10 @@ pub struct Peer {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     pub restricted: Option<bool>,
+    /// Address that bootstrapped this agent without its recovery token; absent for other peers, and if root did it on this host
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub bootstrapped_from: Option<String>,
     /// Whether the peer responded to the probe of `peers get`; its status follows only after 30 s of silence
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]

@@ -2,23 +2,22 @@
 
 use crate::{
     answer::{ApiAnswer, ApiResult, invalid},
-    caller::Caller,
     request::Request,
 };
 use arctic_api_types::{
     requests::{Body, Bootstrap, missing},
     responses::Bootstrapped,
 };
-use arctic_core::model::{ApiAccess, Code, Endpoint, Invitation, Refused};
+use arctic_core::model::{Endpoint, Invitation, Refused};
 use arctic_node::BootstrapRequest;
 use hyper::header::HOST;
-use serde_json::json;
 
 pub(crate) async fn bootstrap(r: Request) -> ApiResult {
-    check_caller(&r)?;
+    let founder = super::founder::admit(&r).await?;
     r.query.only(r.endpoint.query.names)?;
     let (mut request, invitation) = read(&r.body)?;
     request.called_at = called_at(&r);
+    request.founder = founder;
     if let Some(invitation) = invitation {
         if r.dry_run {
             return Err(invalid(
@@ -56,27 +55,6 @@ pub(crate) async fn bootstrap(r: Request) -> ApiResult {
     Ok(ApiAnswer::created(&body)?.uncached())
 }
 
-/// Checks that the caller may bootstrap this agent. The caller becomes the agent's administrator, so a new agent on a
-/// public address must not accept everyone.
-fn check_caller(r: &Request) -> Result<(), Refused> {
-    let (config, client) = (r.node().config(), r.source.to_canonical());
-    if r.caller == Caller::Recovery || config.may_bootstrap(client) {
-        return Ok(());
-    }
-    // An agent that is already bootstrapped says so before it refuses the address, because scripts rely on that error.
-    r.node().cluster().membership.check_unbootstrapped()?;
-    let reason = match (&config.bootstrap_from, config.api_access) {
-        (Some(_), _) => "the agent's BOOTSTRAP_FROM setting does not list this address",
-        (None, ApiAccess::Internal) => "the agent has API_ACCESS=internal",
-        (None, ApiAccess::Public) => "this is not a loopback or private address",
-    };
-    Err(Refused::new(Code::Forbidden, format!("a bootstrap from {client} needs the recovery token, because {reason}"))
-        .with_details(json!({ "needs": "recovery_token" }))
-        .with_hint(format!(
-            "run `arctic up` as root on the agent's host, give `arctic bootstrap` that host's token with --recovery-token-file (HTTP: X-Arctic-Recovery), or start the agent with BOOTSTRAP_FROM={client}"
-        )))
-}
-
 /// Parses the body of a bootstrap request, which is either a bare license document or an object that contains a license
 /// or an invitation.
 fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> {
@@ -87,6 +65,7 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
         description: None,
         endpoints: Vec::new(),
         called_at: None,
+        founder: None,
     };
     if !body.has("license") && body.has("signature") {
         return Ok((BootstrapRequest { license: body.into_value(), ..none }, None));
@@ -122,6 +101,8 @@ pub(super) fn called_at(r: &Request) -> Option<Endpoint> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_core::model::Code;
+    use serde_json::json;
 
     // accepts: 000-07
     #[test]

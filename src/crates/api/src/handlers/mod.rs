@@ -10,6 +10,7 @@ pub(super) mod credentials;
 pub(super) mod events;
 pub(super) mod explain;
 pub(super) mod flows;
+mod founder;
 pub(super) mod gossip;
 pub(super) mod health;
 mod host_offers;

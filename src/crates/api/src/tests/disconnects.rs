@@ -88,7 +88,13 @@ async fn call(agent: &Agent, deadline: Duration, handler: Handler) -> u16 {
     let endpoint = Arc::new(Endpoint { deadline, ..endpoint });
     let api = Arc::new(Api::new(agent.node.clone(), None));
     let request_id = RequestId::mint(super::agent::START, &mut api.fork_rng());
-    let connected = Connected { source: IpAddr::V4(Ipv4Addr::LOCALHOST), request_id, is_tls: false, channel_key: None };
+    let connected = Connected {
+        source: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        source_port: None,
+        request_id,
+        is_tls: false,
+        channel_key: None,
+    };
     let request = Request::post(BOOTSTRAP).header("content-type", "application/json").extension(connected);
     let request = request.body(Body::from("{}")).unwrap();
     admission::serve(api, endpoint, handler, Vec::new(), request).await.status().as_u16()

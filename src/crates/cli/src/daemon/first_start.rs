@@ -127,7 +127,7 @@ async fn bootstrap(node: &Node, name: Option<String>, license: serde_json::Value
     let description = Some("created at the first start; nobody has its secret".to_owned());
     node.cluster()
         .membership
-        .bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None })
+        .bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None, founder: None })
         .await
         .map(drop)
 }

@@ -58,6 +58,10 @@ pub trait Net: Send + Sync + 'static {
     fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         self.resolve(host)
     }
+    /// Returns the user whose socket on this host is connected from `client` to the port `server_port`, or `None` if that is unknown.
+    fn user_of(&self, _client: SocketAddr, _server_port: u16) -> io::Result<Option<u32>> {
+        Ok(None)
+    }
     /// Returns the source address that this host would use to reach `to`. No packet is sent.
     fn own_address_towards<'a>(&'a self, _to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
         Box::pin(async { None })

@@ -150,6 +150,10 @@ impl Net for TokioNet {
         Box::pin(async { look_up_uncached(host, &self.egress()).await })
     }
 
+    fn user_of(&self, client: SocketAddr, server_port: u16) -> io::Result<Option<u32>> {
+        crate::host_sockets::user_of(client, server_port)
+    }
+
     fn own_address_towards<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
         Box::pin(async {
             let ip = self.resolve(to.host()).await.ok()?.into_iter().next()?;

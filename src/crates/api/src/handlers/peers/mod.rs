@@ -253,6 +253,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<Peer, Refused> {
     Ok(Peer {
         self_name: body.map(|b| b.name.clone()),
         is_local: peer.peer_id == own_id,
+        bootstrapped_from: text(r.node().store().read(|v| v.founder())?.filter(|_| peer.peer_id == own_id)),
         address: text(endpoints.first()),
         endpoints: texts(endpoints),
         reached_by: reached_by(r, peer.peer_id, &health)?,

@@ -22,7 +22,7 @@ use arctic_core::{
 };
 use arctic_store::StoreError;
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 /// The operator's input for a bootstrap.
 #[derive(Debug, Clone)]
@@ -34,6 +34,8 @@ pub struct BootstrapRequest {
     /// The address to which the operator sent the bootstrap request. It becomes this peer's endpoint if neither the
     /// settings nor the request name one. A loopback address is never used in this way.
     pub called_at: Option<Endpoint>,
+    /// The caller's address, unless it has proved that it operates this host.
+    pub founder: Option<IpAddr>,
 }
 
 /// The result of a bootstrap, which includes the first API credential. The credential's secret is shown to the operator
@@ -97,6 +99,7 @@ impl Membership {
                     tx.note_loss(&saved, now)?;
                 }
                 birth.write(tx, &author)?;
+                request.founder.map_or(Ok(()), |founder| tx.set_founder(founder))?;
                 tx.set_license(license.as_value())?;
                 tx.set_license_clock(&kept)
             })

@@ -36,7 +36,11 @@ pub const SETTINGS: &[(&str, &str, &str)] = &[
     ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file to which the agent writes its recovery token"),
     ("PARENT_INTERFACE", "default route's interface", "parent of the MACVLAN interfaces of services"),
     ("API_ACCESS", "public", "public, or internal to reject remote operators"),
-    ("BOOTSTRAP_FROM", "private; none if internal", "networks that may bootstrap without the recovery token"),
+    (
+        "BOOTSTRAP_FROM",
+        "root, and private in a vendor's build",
+        "networks that may bootstrap without the recovery token",
+    ),
     ("METRICS_FROM", "PLAIN_HTTP_FROM; none if internal", "networks that may read /metrics without a token"),
     ("PLAIN_HTTP_FROM", "private", "networks that may use plain HTTP"),
     ("API_TLS_CERT", "self-signed", "PEM file with the certificate chain for HTTPS"),
@@ -69,8 +73,8 @@ pub struct Config {
     pub recovery_token_path: PathBuf,
     pub parent_interface: Option<String>,
     pub api_access: ApiAccess,
-    /// The client addresses that may bootstrap this agent without the recovery token. If this is unset, private
-    /// addresses may do so, or none if `API_ACCESS` is `internal` ([`Config::may_bootstrap`]).
+    /// The client addresses that may bootstrap this agent without the recovery token. The API decides who
+    /// may if this is unset (api.md §3).
     pub bootstrap_from: Option<Sources>,
     /// The client addresses that may read `/metrics` without an access token. If this is unset, those that may use
     /// plain HTTP may do so, or none if `API_ACCESS` is `internal` ([`Config::may_read_metrics`]).
@@ -194,25 +198,17 @@ impl Config {
         }
     }
 
-    /// Returns whether a client at this address may bootstrap the agent without the recovery token.
-    pub fn may_bootstrap(&self, client: IpAddr) -> bool {
-        self.admits(self.bootstrap_from.as_ref(), &Sources::PRIVATE, client)
-    }
-
     /// Returns whether a client at this address may read `/metrics` without a token.
     pub fn may_read_metrics(&self, client: IpAddr) -> bool {
-        self.admits(self.metrics_from.as_ref(), &Sources::ANY, client)
-            && (self.metrics_from.is_some() || self.may_use_plain_http(client))
+        match &self.metrics_from {
+            Some(listed) => listed.contains(client),
+            None => self.api_access == ApiAccess::Public && self.may_use_plain_http(client),
+        }
     }
 
     /// Returns whether an operator at this address may use plain HTTP. Loopback traffic never leaves the host.
     pub fn may_use_plain_http(&self, client: IpAddr) -> bool {
         client.to_canonical().is_loopback() || self.plain_http_from.contains_nearby(client)
-    }
-
-    fn admits(&self, setting: Option<&Sources>, if_public: &Sources, client: IpAddr) -> bool {
-        let default = (self.api_access == ApiAccess::Public).then_some(if_public);
-        setting.or(default).is_some_and(|sources| sources.contains(client))
     }
 }
 

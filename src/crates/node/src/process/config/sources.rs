@@ -15,8 +15,7 @@ pub struct Sources {
 
 impl Sources {
     pub(crate) const NONE: Self = Self { any: false, private: false, networks: Vec::new() };
-    pub const PRIVATE: Self = Self { any: false, private: true, networks: Vec::new() };
-    pub const ANY: Self = Self { any: true, private: false, networks: Vec::new() };
+    pub(crate) const PRIVATE: Self = Self { any: false, private: true, networks: Vec::new() };
 
     pub fn contains(&self, address: IpAddr) -> bool {
         // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.

@@ -2,7 +2,7 @@
 //! commands reach a running agent.
 
 use super::messages::{Request, SOCKET_PREFIX, State, line_of, read_message, socket_of, write_message};
-use arctic_host::env::BoxStream;
+use arctic_host::{env::BoxStream, system::is_root_or_own_user};
 use serde::de::DeserializeOwned;
 use std::{
     collections::BTreeSet,
@@ -70,10 +70,6 @@ impl Other {
         };
         timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
-}
-
-pub(crate) fn is_root_or_own_user(uid: u32) -> bool {
-    [0, arctic_host::system::own_user()].contains(&uid)
 }
 
 /// Connects to the control socket of the agent that runs as process `pid`, and sends the request `first` if it is

@@ -3,7 +3,6 @@
 
 use super::{
     Predecessors,
-    client::is_root_or_own_user,
     messages::{Request, Running, State, read_message, socket_of, write_message},
 };
 use crate::{
@@ -14,6 +13,7 @@ use crate::{
     state::{EngineHandle, LocalPeer, Shared},
 };
 use arctic_core::model::CollectMap;
+use arctic_host::system::is_root_or_own_user;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::BufStream,

@@ -249,8 +249,22 @@ async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Res
         return open(globals, &key).await;
     }
     access::prove_by_host(&mut session).await?;
+    check_founder(&session).await?;
     let login = access::keep_login(globals, &session, None).await?;
     open(globals, &login.entry).await
+}
+
+/// Fails if somebody who has not proved to operate the host has bootstrapped its agent, and so administers the cluster.
+async fn check_founder(session: &CliSession) -> Result<(), CliError> {
+    let own_id = session.identity().await?.peer_id;
+    let own = session.send::<Peer>(ApiRequest::get(format!("/v1/peers/{own_id}")).no_failover()).await?;
+    let Some(founder) = own.bootstrapped_from else { return Ok(()) };
+
+    let text = format!("this agent was bootstrapped from {founder}, and whoever did that administers its cluster");
+    Err(CliError::conflict(text).with_hint(
+        "if that was you, run `arctic login` and repeat this command; otherwise run `arctic login` and \
+         `arctic remove-self`, start the agent again, and then repeat it",
+    ))
 }
 
 async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> {
