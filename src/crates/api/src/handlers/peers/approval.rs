@@ -66,7 +66,9 @@ impl State {
         match self.change.as_ref().map(|change| &change.body) {
             _ if self.has_restricted_members => "the cluster has restricted members, which know the license".to_owned(),
             None => "this is the default".to_owned(),
-            Some(AdmissionBody { removed_peer: None, .. }) => "an operator chose this mode".to_owned(),
+            Some(AdmissionBody { removed_peer: None, .. }) => {
+                "an operator chose this mode, or founded the cluster with `arctic up`".to_owned()
+            }
             Some(AdmissionBody { removed_peer: Some(name), .. }) => {
                 format!("peer {name} was deleted; it still has the license and could rejoin under a new identity")
             }

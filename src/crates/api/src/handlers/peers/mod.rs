@@ -203,6 +203,7 @@ pub(crate) async fn delete(r: Request) -> ApiResult {
 
 /// Removes this agent from its cluster.
 pub(crate) async fn remove_self(r: Request) -> ApiResult {
+    check_administrator_remains(&r)?;
     if r.dry_run {
         let identity = r.identity()?;
         return ApiAnswer::ok(&Departure {
@@ -214,6 +215,28 @@ pub(crate) async fn remove_self(r: Request) -> ApiResult {
         });
     }
     ApiAnswer::ok(&r.node().cluster().membership.leave_cluster().await?)
+}
+
+/// Fails if only restricted members would remain, which nobody could administer.
+fn check_administrator_remains(r: &Request) -> Result<(), Refused> {
+    let own = r.identity()?.peer_id;
+    let mut others = r.node().store().read(|v| v.trusted_peers())?;
+    others.retain(|peer| peer.peer_id != own);
+
+    // A suspended license allows neither of the steps in the hint.
+    let is_suspended = r.entitlement()?.state == arctic_cluster::license::State::Suspended;
+    if is_suspended
+        || own.is_restricted()
+        || others.is_empty()
+        || others.iter().any(|peer| !peer.peer_id.is_restricted())
+    {
+        return Ok(());
+    }
+
+    let text = "this host is the last administrator, and only restricted members would remain";
+    Err(Refused::new(arctic_core::model::Code::Conflict, text).with_hint(
+        "first remove each of them with `arctic peers delete NAME`, or add an administrator with `arctic peers invite`",
+    ))
 }
 
 fn find(r: &Request) -> Result<PeerRow, Refused> {

@@ -246,12 +246,12 @@ impl IssuerCredentials {
     }
 
     /// Returns one line for each credential that a peer's removal invalidates, for the confirmation prompt.
-    pub(crate) fn words(&self, session: &CliSession) -> Vec<String> {
+    pub(crate) fn words(&self, session: &CliSession, replaces_own: bool) -> Vec<String> {
         let own = own_client(session);
         let words = |c: &Credential| {
             let (id, scopes, what) = (&c.client_id, c.scopes.join(" "), c.description.clone());
             let about = [scopes, what].into_iter().filter(|w| !w.is_empty()).collect::<Vec<_>>().join(", ");
-            let note = if own.as_ref() == Some(id) && !self.are_local() {
+            let note = if replaces_own && own.as_ref() == Some(id) && !self.are_local() {
                 ": this is yours, and a replacement is stored first"
             } else {
                 ""

@@ -24,6 +24,11 @@ const WAITING_HOST: Noun<Received<WaitingHost>> = Noun::of_response(&[
     Column::wide("ENDPOINTS", key!(WaitingHost.endpoints), cell_plain),
 ]);
 
+/// Makes a new cluster admit hosts only by invitation or approval, because a host that leaves keeps the license.
+pub(crate) async fn require(session: &CliSession) -> Result<(), CliError> {
+    session.send::<Admission>(ApiRequest::put(MODE_PATH, &json!({ "mode": "approval" }))).await.map(drop)
+}
+
 /// Runs `cluster admission`, which shows or sets the admission mode.
 pub(crate) async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
     let response = match mode {

@@ -241,7 +241,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
         }
         if asks {
             let mut removals = removals_of(&session.services().await?, &id);
-            removals.extend(ending.words(&session));
+            removals.extend(ending.words(&session, true));
             confirm(&format!("Delete peer {}?", gone.title()), &removals)?;
         }
         ending.keep_access(&session).await?;
@@ -279,9 +279,9 @@ async fn forget_in_config(session: &CliSession, id: &str) {
         }
     });
     match forgotten {
-        Ok(()) if has_left => {
-            session.log.hint("From this host, commands now reach the cluster only with --url or --cluster.")
-        }
+        Ok(()) if has_left => session.log.hint(
+            "To administer the cluster from this host again, run: arctic login --url URL --recovery-token-file FILE",
+        ),
         Ok(()) => {}
         Err(e) => session.log.warn(&format!("cannot remove the peer from the config file: {}", e.text)),
     }
@@ -298,6 +298,20 @@ async fn is_only_agent_here(entry: &ClusterEntry, id: &str) -> bool {
     first.peer_id == id && is_here(first).await && !is_here(next).await
 }
 
+/// Returns whether the connected agent, whose id is `id`, runs on this host, and no other member in the config file does.
+async fn is_only_member_here(session: &CliSession, id: &str) -> bool {
+    let others = session.entry().into_iter().flat_map(|entry| &entry.peers).filter(|peer| peer.peer_id != id);
+    for address in others.filter_map(|peer| peer.addresses().into_iter().next()) {
+        if is_of_this_host(&address).await {
+            return false;
+        }
+    }
+    match session.client.agent() {
+        Some(agent) => is_of_this_host(agent).await,
+        None => false,
+    }
+}
+
 /// Runs `peers remove-self` and `remove-self`, which make the connected agent leave its cluster and shut down.
 pub(crate) async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let asks = must_ask(globals)?;
@@ -306,6 +320,8 @@ pub(crate) async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     let leaving = session.own_peer().await?;
     let (id, title) = (leaving.id.clone(), leaving.title());
     let ending = IssuerCredentials::with(&session, &id).await?;
+    // A host that leaves must not keep a way to administer the others.
+    let is_this_host = globals.peer.as_deref().is_none_or(str::is_empty) && is_only_member_here(&session, &id).await;
     if asks {
         let database = "the agent's database, with its license, credentials and peers (peer.key is kept)";
         let mut removals = vec![format!("peer {title} from every member of the cluster"), database.to_owned()];
@@ -314,10 +330,12 @@ pub(crate) async fn remove_self(globals: &Globals) -> Result<(), CliError> {
             Ok(services) => removals.extend(removals_of(&services, &id).iter().map(|s| format!("the traffic of {s}"))),
             Err(e) => session.log.warn(&format!("cannot list the services: {}", e.text)),
         }
-        removals.extend(ending.words(&session));
+        removals.extend(ending.words(&session, !is_this_host));
         confirm(&format!("Remove {title} from its cluster?"), &removals)?;
     }
-    ending.keep_access(&session).await?;
+    if !is_this_host {
+        ending.keep_access(&session).await?;
+    }
     let warnings = policy::warnings_for_removal(&session, &id).await;
     let announcement = session.write(ApiRequest::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id).await;

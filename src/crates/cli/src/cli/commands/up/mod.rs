@@ -73,7 +73,11 @@ pub(crate) async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError
         let new = if identity.cluster_id.is_empty() { new } else { CliSession::for_bootstrap(globals, agent)? };
         let made = bootstrap(&new, globals, args).await?;
         check_role(invitation.as_ref(), &made)?;
-        enter(globals, new, made).await?
+        let session = enter(globals, new, made).await?;
+        if invitation.is_none() {
+            peers::approval::require(&session).await?;
+        }
+        session
     };
     let is_corrected = corrections::apply(&session, args, is_new).await?;
 
