@@ -31,7 +31,7 @@ use arctic_cluster::gossip::SILENCE_LIMIT;
 use arctic_core::model::{
     Check, Code, Endpoint, Finding, Mono, OrderBy, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,
 };
-use arctic_host::env::Clock;
+use arctic_host::{env::Clock, kernel::Kernel};
 use arctic_store::{PeerRow, Revision, Store};
 use courier::Courier;
 use journal::{Journal, Notice, Sightings};
@@ -48,7 +48,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the costly checks run while the database does not change.
+/// How often the costly checks run while neither the database nor the firewall changes.
 const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(60);
 const BATCHES_PER_CHECK: u32 = 10;
 /// How often a report is renewed if only its figures have changed.
@@ -93,6 +93,9 @@ struct Known {
 struct Rounds {
     configuration: Vec<Check>,
     configuration_at: Option<(Revision, Mono)>,
+    /// The versions of the host's firewall in the last two rounds. A change is checked twice, because the counters of
+    /// dropped packets move only after it.
+    firewall_versions: [Option<u64>; 2],
     paths: PathVerdicts,
     last: Option<(Mono, Report)>,
     version: u64,
@@ -100,6 +103,7 @@ struct Rounds {
 
 pub struct Reports {
     clock: Arc<dyn Clock>,
+    kernel: Arc<dyn Kernel>,
     store: Store,
     local: Arc<LocalPeer>,
     member: Arc<SharedMember>,
@@ -130,6 +134,7 @@ impl Reports {
     ) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
+            kernel: shared.env.kernel.clone(),
             store: shared.store.clone(),
             local: shared.local.clone(),
             member: shared.member.clone(),
@@ -283,9 +288,13 @@ impl Reports {
         let (revision, now) = (*self.store.revision().borrow(), self.clock.mono());
         // The records of a growing cluster change all the time, so the configuration is checked again only after a pause.
         let pause = BATCHES_PER_CHECK * self.member.batch_time();
-        if rounds
-            .configuration_at
-            .is_none_or(|(of, at)| (of != revision && now - at >= pause) || now - at >= CONFIGURATION_INTERVAL)
+        let firewall = self.kernel.read_firewall_version().await.ok();
+        let earlier = rounds.firewall_versions;
+        rounds.firewall_versions = [earlier[1], firewall];
+        if earlier != [firewall; 2]
+            || rounds
+                .configuration_at
+                .is_none_or(|(of, at)| (of != revision && now - at >= pause) || now - at >= CONFIGURATION_INTERVAL)
         {
             self.probes.probe_stalls(Occasion::Background).await;
             rounds.configuration =

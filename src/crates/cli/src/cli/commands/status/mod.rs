@@ -60,6 +60,7 @@ struct Report {
     members: Vec<Peer>,
     /// Whether all routes of the host are paused.
     is_paused: bool,
+    has_failing_target: bool,
     paused_services: usize,
 }
 
@@ -194,7 +195,7 @@ fn state_of(report: &Report, ready: bool) -> &'static str {
         _ if !ready && is_starting(&report.readiness.checks) => STARTING,
         _ if !ready || !all_good(report.peers) || !all_good(report.services) => DEGRADED,
         _ if report.worst.as_ref().is_some_and(|check| check.status == "fail") => DEGRADED,
-        _ if !report.service_warnings.is_empty() => DEGRADED,
+        _ if !report.service_warnings.is_empty() || report.has_failing_target => DEGRADED,
         _ if report.is_paused => PAUSED,
         _ => READY,
     }
@@ -255,7 +256,17 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     report.service_warnings = services.iter().filter_map(problem_of).collect();
     report.members = peers;
     report.hosts = hosts::list(session).await?;
+    report.has_failing_target = services.iter().any(|service| has_failing_target(service, &report.hosts));
     Ok(())
+}
+
+/// Returns whether the connected agent is the source of a service whose every target peer reports a failure of its own.
+fn has_failing_target(service: &Service, hosts: &[Received<Host>]) -> bool {
+    let is_source = hosts.iter().any(|host| host.is_local && host.id == service.source_peer_id);
+    let fails = |id: &String| {
+        hosts.iter().any(|host| host.id == *id && host.problems.iter().any(|problem| problem.severity == "fail"))
+    };
+    is_source && service.fallback_peer_ids.iter().chain([&service.target_peer_id]).all(fails)
 }
 
 /// Adds the failed `doctor` checks to the findings, so that the output explains why the state is not `ready`.
