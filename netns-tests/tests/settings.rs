@@ -394,6 +394,14 @@ fn only_root_claims_an_agent_from_its_host_and_up_refuses_a_cluster_from_elsewhe
 }
 
 #[test]
+fn a_cluster_that_up_founds_does_not_admit_a_host_by_its_license_alone() {
+    require!(PRODUCT);
+    let site = Site::new("mode");
+    let (_agent, operator) = site.member(&[]);
+    assert!(operator.ok(&["cluster", "admission", "-j"]).unwrap().contains(r#""approval""#));
+}
+
+#[test]
 fn an_internal_agent_shows_its_metrics_to_the_listed_addresses_only() {
     require!(PRODUCT);
     let site = Site::new("metrics");

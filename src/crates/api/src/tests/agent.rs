@@ -155,8 +155,12 @@ impl Agent {
     }
 
     async fn on(clock: Arc<TestClock>, dir: Arc<TempDir>, change: impl FnOnce(&mut Config)) -> Self {
-        let node = start_node(clock.clone(), dir.path(), 1, change).await;
         let (addr, stop) = (own_address(), CancellationToken::new());
+        let configure = |config: &mut Config| {
+            config.api_bind.set_port(addr.port());
+            change(config);
+        };
+        let node = start_node(clock.clone(), dir.path(), 1, configure).await;
         let listener = TokioNet::new(None).listen(addr).await.unwrap();
         let api = Api::new(node.clone(), Some(RecoveryToken::of(RECOVERY)));
         tokio::spawn(api.serve(listener, stop.clone()));

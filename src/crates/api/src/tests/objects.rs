@@ -55,6 +55,7 @@ async fn peers_add_rejects_bad_input_and_the_agents_own_address() {
     let agent = Agent::with(|c| {
         c.advertise_endpoints = vec!["london.example:8080".parse().unwrap()];
         c.api_bind.set_port(8081);
+        c.bootstrap_from = "any".parse().ok();
     })
     .await;
     let mut agent = agent;

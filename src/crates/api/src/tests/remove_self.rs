@@ -5,8 +5,11 @@ use super::{
     objects::add_peer_to_store,
 };
 use arctic_cluster::membership;
-use arctic_core::wire::record::{Deactivation, Record};
-use arctic_store::StoreError;
+use arctic_core::{
+    model::{PeerId, Rng, SigningKey},
+    wire::record::{Deactivation, Record},
+};
+use arctic_store::{PeerRow, StoreError};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -40,6 +43,21 @@ async fn remove_self_needs_the_admin_scope_and_returns_a_signed_announcement() {
     assert_eq!(std::fs::read(agent.data_dir().join("peer.key")).unwrap(), key);
     let again = agent.caller.bootstrap(license(terms(1))).await;
     assert_eq!(again["peer_id"], made["peer_id"]);
+}
+
+#[tokio::test]
+async fn the_last_administrator_cannot_leave_restricted_members_behind() {
+    let agent = Agent::bootstrapped().await;
+    let now = arctic_host::env::Clock::unix(&*agent.clock);
+    let id = PeerId::mint(now, &mut Rng::from_seed([7; 32])).restricted();
+    let branch = PeerRow::trusted(id, SigningKey::from_seed([7; 32]).public(), vec![], now);
+    agent.node.store().write::<_, StoreError, _>(move |tx| tx.put_peer(&branch)).await.unwrap();
+
+    let refused = agent.caller.delete("/v1/peers/self").await;
+    assert!(refused.status == 409 && refused.text.contains("arctic peers delete"), "{}", refused.text);
+
+    add_peer_to_store(&agent, 9, true).await;
+    agent.caller.delete("/v1/peers/self?dry_run=true").await.expect(200);
 }
 
 #[tokio::test]
