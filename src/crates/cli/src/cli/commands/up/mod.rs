@@ -18,7 +18,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, UpArgs},
-    client::{ApiRequest, Auth, FOREIGN_SERVER, this_host},
+    client::{ApiRequest, Auth, FOREIGN_SERVER, exchange::is_of_this_host, this_host},
     config::{self, Config},
     errors::{CliError, Exit},
     names,
@@ -253,7 +253,9 @@ async fn of_member(globals: &Globals, agent: &Endpoint, cluster_id: &str) -> Res
         return open(globals, &key).await;
     }
     access::prove_by_host(&mut session).await?;
-    check_founder(&session).await?;
+    if is_of_this_host(agent).await {
+        check_founder(&session).await?;
+    }
     let login = access::keep_login(globals, &session, None).await?;
     open(globals, &login.entry).await
 }
