@@ -160,7 +160,10 @@ impl Drop for Planted {
 
 /// Returns the flow of a client, as the agent `peer` explains it.
 pub fn explained(operator: &Cli, client: &str, peer: &str) -> Result<Value> {
-    operator
-        .json(&["flows", "--explain", client, "--peer", peer])
-        .with_context(|| format!("asking {peer} about {client}"))
+    let asking = || format!("asking {peer} about {client}");
+    let flows: Vec<Value> = operator.json(&["flows", "--peer", peer]).with_context(asking)?;
+
+    // A datagram flow may have the same address and port.
+    let is_wanted = |flow: &Value| flow["client"] == client && flow["protocol"] == "tcp";
+    flows.into_iter().find(is_wanted).with_context(asking)
 }

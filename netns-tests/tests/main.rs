@@ -25,6 +25,7 @@ mod company;
 mod comparison;
 mod compose;
 mod containment;
+mod defaults;
 mod delivery;
 mod diagnosis;
 mod doctor;

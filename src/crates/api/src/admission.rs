@@ -1,5 +1,5 @@
 //! The checks that a request must pass before its API handler runs, in the order of api.md §1: plain HTTP, body size,
-//! rate limit, license state, authentication, `api_access`, scope, cluster lock and body format. This module also
+//! rate limit, license state, authentication, `api_access`, scope, own root, cluster lock and body format. This module also
 //! proxies a request that names another peer. The handlers themselves check that objects exist and that limits are not
 //! exceeded.
 //!
@@ -133,6 +133,7 @@ async fn admit_and_handle(
     if r.endpoint.is_cluster_wide || r.target.is_some() {
         r.check_unrestricted()?;
     }
+    r.check_own_root().await?;
     r.check_lock()?;
     r.body = read_body(body, r.endpoint.body_max_bytes).await?;
     r.check_content_type()?;
@@ -393,6 +394,10 @@ impl Request {
     }
 
     fn bearer(&self) -> Result<Caller, Refused> {
+        self.bearer_issued_by(|_| true)
+    }
+
+    pub(super) fn bearer_issued_by(&self, is_accepted: impl Fn(PeerId) -> bool) -> Result<Caller, Refused> {
         let mut values = self.headers.get_all(AUTHORIZATION).iter();
         let header = values.next().ok_or_else(|| {
             unauthorized("this request needs an access token")
@@ -407,7 +412,7 @@ impl Request {
         }
         let cluster = self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let audiences: Vec<_> = std::iter::once(cluster.cluster_id).chain(cluster.aliases).collect();
-        let key_of = |id: PeerId| match token::accepts_issuer(self.node().peer_id(), id) {
+        let key_of = |id: PeerId| match token::accepts_issuer(self.node().peer_id(), id) && is_accepted(id) {
             true => self.trusted_key(id),
             false => Err(unauthorized(format!(
                 "the access token is valid only on the restricted member {id}, which issued it"

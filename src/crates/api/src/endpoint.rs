@@ -210,4 +210,9 @@ impl Endpoint {
     pub(super) fn is_write(&self) -> bool {
         self.is_for_operators() && self.method != Method::GET && !self.is_read_only
     }
+    /// Returns whether a request changes the host that serves it. Measurements and the cluster lock do not.
+    pub(super) fn changes_host(&self) -> bool {
+        let is_passing = self.method == Method::POST || self.access == Access::WriterOrForwarded;
+        self.is_write() && !(self.group == EndpointGroup::Read && is_passing)
+    }
 }

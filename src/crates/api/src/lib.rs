@@ -34,6 +34,7 @@ mod forward;
 mod handlers;
 mod listener;
 mod openapi;
+mod own_root;
 mod proxy;
 mod query;
 mod rate;

@@ -110,6 +110,11 @@ const PEER: &[Field] = &[
         "Whether the peer routes the networks that others offer. If omitted, it is kept unless you pass --prune",
     ),
     optional(
+        "fail_open",
+        Kind::Flag,
+        "Whether the traffic for accepted offers takes the default route while Arctic does not carry it",
+    ),
+    optional(
         "keep_addresses",
         Kind::Flag,
         "Whether the servers at the peer's site see the real addresses of remote clients",
@@ -192,12 +197,17 @@ const SERVICE: &[Field] = &[
     optional(
         "fail_open",
         Kind::Flag,
-        "Whether routes for everything use plain routing while no target responds. The default is false",
+        "Whether private destinations fall back to the default route, and routes for everything use plain routing while no target responds. The default is false",
     ),
     optional(
         "tcp_as_packets",
         Kind::Flag,
         "Whether TCP is carried as packets, as in a plain tunnel, instead of through the proxy. The default is false",
+    ),
+    optional(
+        "answer_early",
+        Kind::Flag,
+        "Whether a connection may open before its server has accepted it, which saves a round trip. The default is false",
     ),
     optional(
         "avoid_metered",

@@ -34,7 +34,7 @@ impl Reader<'_> {
     }
 
     pub(super) fn site_options(&mut self, row: &Row<'_>) -> SiteKeys {
-        let flags = ["keep_addresses", "fail_closed", "avoid_metered"];
+        let flags = ["keep_addresses", "fail_closed", "fail_open", "avoid_metered"];
         let mut options = SiteKeys::from_iter(flags.map(|key| (key.to_owned(), json!(self.flag(row, key)))));
         options.insert("transport_type".to_owned(), json!(self.transport(row)));
         options.insert("class".to_owned(), json!(self.class(row)));

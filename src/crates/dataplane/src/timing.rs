@@ -25,9 +25,8 @@ pub(crate) struct Timing {
     /// How long an agent tries to deliver the refusal or abort of a stream to the other peer before it gives up and
     /// drops the connection.
     pub drain: Duration,
-    /// How long a clean shutdown keeps delivering data. The systemd unit's `TimeoutStopSec` is 20 s, and the rest of
-    /// the shutdown needs time too.
-    pub stop: Duration,
+    /// How long a clean shutdown waits for a flow that makes no progress.
+    pub stalled_stop: Duration,
     /// The time without an acknowledgement, in addition to a few RTTs, after which a new stream is also sent over
     /// another connection.
     pub silence: Duration,
@@ -58,7 +57,7 @@ impl Default for Timing {
             warm: Duration::from_secs(300),
             unused: Duration::from_secs(900),
             drain: Duration::from_secs(5),
-            stop: Duration::from_secs(15),
+            stalled_stop: Duration::from_secs(15),
             silence: Duration::from_millis(300),
             after_client: Duration::from_secs(3),
             cut_reply: Duration::from_millis(500),

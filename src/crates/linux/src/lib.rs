@@ -30,6 +30,7 @@ mod nflog;
 mod nft;
 mod observer;
 mod packet;
+pub mod packet_rules;
 pub mod ports;
 pub mod reinject;
 pub mod replay;

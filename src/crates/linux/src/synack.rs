@@ -4,7 +4,7 @@
 
 use super::{netlink::Netlink, nflog, nft, sockets};
 use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, UDP, checksum};
-use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, VOUCHING_PRIORITY};
+use arctic_host::kernel::{ANSWERS_GROUP, DECLINING_PRIORITY, MarkMask, VOUCHING_PRIORITY};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::{
@@ -28,6 +28,29 @@ pub struct SynAck {
     /// The conntrack mark of the connection.
     pub mark: u32,
     segment: Vec<u8>,
+}
+
+/// What the rules pass to the proxy.
+pub enum Passed {
+    Answer(SynAck),
+    /// A client's SYN has a DSCP. This precedes its SYN-ACK.
+    Dscp {
+        client: SocketAddr,
+        dest: SocketAddr,
+        dscp: u8,
+    },
+}
+
+impl Passed {
+    fn parse(packet: &[u8], mark: u32) -> Option<Self> {
+        const FLAGS_OFFSET: usize = 13;
+        let ([client, dest], segment) = tcp_ends(packet)?;
+        if segment[FLAGS_OFFSET] & TCP_ACK != 0 {
+            return SynAck::parse(packet, mark).map(Self::Answer);
+        }
+        let class = if client.is_ipv4() { packet[1] } else { packet[0] << 4 | packet[1] >> 4 };
+        Some(Self::Dscp { client, dest, dscp: class >> 2 })
+    }
 }
 
 impl SynAck {
@@ -69,7 +92,7 @@ pub(crate) fn tcp_ends(packet: &[u8]) -> Option<([SocketAddr; 2], &[u8])> {
 
 /// One result of reading from the nflog queue of intercepted SYN-ACKs.
 pub enum Received {
-    Answers(Vec<SynAck>),
+    Answers(Vec<Passed>),
     Empty,
     /// The nflog queue overflowed, and the kernel discarded some intercepted SYN-ACKs.
     Overflow,
@@ -95,6 +118,7 @@ pub struct SynAckQueue {
     netlink: AsyncFd<Netlink>,
     to_clients: Sender,
     vouching: Sender,
+    declining: Sender,
     to_listener: Sender,
 }
 
@@ -116,6 +140,7 @@ impl SynAckQueue {
             netlink: unsafe { AsyncFd::register(netlink) }?,
             to_clients: Sender::open(mask.own(), 0)?,
             vouching: Sender::open(mask.own(), VOUCHING_PRIORITY)?,
+            declining: Sender::open(mask.established(), DECLINING_PRIORITY)?,
             to_listener: Sender::open(mask.established(), 0)?,
         })
     }
@@ -124,7 +149,7 @@ impl SynAckQueue {
     pub fn try_receive(&self) -> io::Result<Received> {
         match self.netlink.get_ref().receive() {
             Ok(Some(datagram)) => Ok(Received::Answers(nflog::parse_packets(&datagram, |logged| {
-                SynAck::parse(logged.packet, logged.mark)
+                Passed::parse(logged.packet, logged.mark)
             }))),
             Ok(None) => Ok(Received::Empty),
             Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Received::Overflow),
@@ -146,6 +171,14 @@ impl SynAckQueue {
     /// duration `VOUCHED_FOR`, further clients of that destination get their SYN-ACK directly from the kernel.
     pub fn vouch(&self, answer: &SynAck) -> io::Result<()> {
         self.vouching.send(answer.dest, answer.client, answer.segment.clone())
+    }
+
+    /// Makes the rules carry the client's retransmitted SYN as a packet, and its next connections to that server too.
+    pub fn decline(&self, answer: &SynAck) -> io::Result<()> {
+        // The segment has another port, so that the client's conntrack entry stays. The rules drop it, which makes the call fail.
+        let client = SocketAddr::new(answer.client.ip(), 0);
+        let _ = self.declining.send(client, answer.dest, segment(client, answer.dest, [0; 4], [0; 4], TCP_SYN));
+        self.discard(answer)
     }
 
     /// Rejects the connection of an intercepted SYN-ACK. The client gets a reset as if the port were closed, and the

@@ -11,7 +11,7 @@ use super::{
     reachability::Reachability,
     state::Shared,
 };
-use arctic_host::env::BoxListener;
+use arctic_host::env::{BoxListener, DELIVERY_MAX};
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     sync::oneshot,
@@ -22,8 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the agent's background tasks may take to stop during a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stopping agent waits for the old agent processes that are still draining after a reload to exit. systemd
-/// stops those processes at the same time as this one.
+/// How long a stopping agent without a supervisor waits for the old processes that are still draining after a reload.
 const RETIRED_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a running agent exits without being asked to.
@@ -103,7 +102,10 @@ impl Node {
         events.record(&[NewEvent::AgentStopping(AgentVersion { version: arctic_core::model::VERSION })]);
         if stop.is_cancelled() {
             lifecycle.handle(Event::StopSignal);
-            let _ = tokio::join!(delivered, timeout(RETIRED_STOP_TIMEOUT, self.inner.predecessors.exited()));
+            // A supervisor stops the old processes together with this one, and they need it to deliver their data.
+            let patience =
+                if crate::process::supervisor::is_supervised() { DELIVERY_MAX } else { RETIRED_STOP_TIMEOUT };
+            let _ = tokio::join!(delivered, timeout(patience, self.inner.predecessors.exited()));
             // Notify the peers now, because a notice may travel in a session, and the engines are about to close the sessions.
             self.inner.cluster.gossip.send_shutdown_notices().await;
             lifecycle.handle(Event::Delivered);
@@ -142,6 +144,7 @@ impl Node {
         drivers.spawn(cluster.cluster_lock.clone().drive_lock(stop.clone()));
         drivers.spawn(observer.clone().drive_events(is_new, stop.clone()));
         drivers.spawn(apply.confirm.clone().drive_confirm(stop.clone()));
+        drivers.spawn(apply.fallbacks.clone().drive_proofs(stop.clone()));
         drivers.spawn(cluster.licensing.clone().drive_license(stop.clone()));
         drivers.spawn(cluster.upkeep.clone().drive_store(stop.clone()));
         drivers.spawn(cluster.decisions.clone().drive_vouchers(stop.clone()));

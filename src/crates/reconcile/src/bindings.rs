@@ -51,6 +51,11 @@ pub(super) fn of_proxy(mask: MarkMask) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| flow.protocol == TCP && mask.services().contains(&mask.number(flow.mark)))
 }
 
+/// Selects the flows that this host has delivered through the IP tunnel with its own address.
+pub(super) fn from_aliases() -> FlowFilter {
+    Box::new(|flow: &TrackedFlow| flow.is_masqueraded && alias_network(Family::of(flow.source)).contains(&flow.source))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,13 +8,16 @@ use arctic_cluster::license::{Features, IP_TUNNEL, KCP};
 use arctic_core::{
     model::{
         CollectMap, DEFAULT_API_PORT, Destination, OLDEST_SUPPORTED, OptionsByService, PeerId, Policy, Route, RouteId,
-        RouteKind, Service, ServiceId, Transport, UnixTime,
+        RouteKind, Service, ServiceId, Transport, UnixTime, is_inline_service, is_older,
     },
     routing::{
-        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, InlineTable, Onward, PathState, Paths,
-        PeerPath, choose, is_default_route, sort_routes,
+        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Inherited, InlineTable,
+        NOTHING_AGREED, Onward, PathState, Paths, PeerPath, Proofs, choose, is_default_route, sort_routes,
     },
-    wire::ip::{TCP, UDP},
+    wire::{
+        ip::{TCP, UDP},
+        stream::LONGER_HEADERS_SINCE,
+    },
 };
 use arctic_host::env::CutOff;
 use arctic_host::kernel::{Capture, Cause, Family, Intercept, MarkMask, PeerSocket, Ruleset, Selector, Tunnel};
@@ -71,6 +74,14 @@ pub struct Desired {
     pub fail_open: BTreeSet<ServiceId>,
     /// The services of the whole cluster that carry TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
+    pub answer_early: BTreeSet<ServiceId>,
+    /// The services of the whole cluster that have the option `fail_open`.
+    pub open_services: BTreeSet<ServiceId>,
+    pub inherited: Inherited,
+    pub proofs: Proofs,
+    /// The holds that were in force when the database was lost.
+    pub saved_holds: Vec<Capture>,
+    pub earlier_peers: BTreeSet<PeerId>,
     /// The peers whose release is too old. Their routes still capture traffic, as for a target that is down.
     pub refused: BTreeSet<PeerId>,
     /// The public addresses of this host that other peers route to it.
@@ -104,6 +115,8 @@ impl Desired {
             let Some(options) = options.get(id) else { continue };
             let may_go_direct = body.source_peer_id == local && !body.fail_closed;
             self.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
+            self.open_services.extend(options.fail_open.then_some(*id));
+            self.answer_early.extend(options.answer_early.then_some(*id));
             self.tcp_as_packets.extend((options.tcp_as_packets || options.lacks_proxy).then_some(*id));
             for route in &body.routes {
                 match options.kinds.get(&route.id) {
@@ -122,6 +135,11 @@ impl Desired {
             options.remove_direct_routes(body);
         }
         self.classes = ClassTable::new(self.services.iter().filter(|s| s.body.has_end(local)), options);
+    }
+
+    /// Returns whether this host has agreed to deliver anything that a peer routes to it.
+    fn may_deliver_for(&self, peer: PeerId) -> bool {
+        self.limits.has_widening_policy(self.policy.as_deref()) || self.limits.consent.covers_anything_of(peer)
     }
 
     /// Returns the services that fail open at the moment.
@@ -143,6 +161,7 @@ impl Desired {
             }
             let endpoints = row.all_endpoints();
             let Some(body) = row.body else { continue };
+            desired.earlier_peers.extend(is_older(&body.version, LONGER_HEADERS_SINCE).then_some(row.peer_id));
             let path = PeerPath {
                 public_key: row.public_key,
                 x25519_key: body.x25519_key,
@@ -353,6 +372,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
     forwarding.own_networks.clone_from(&desired.own_networks);
     forwarding.policy.clone_from(&desired.policy);
+    forwarding.answers_early = desired.answer_early.iter().filter_map(|id| marks.of(*id)).collect();
+    forwarding.earlier_peers.clone_from(&desired.earlier_peers);
     let is_down =
         |target: &PeerId| desired.refused.contains(target) || desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
@@ -425,6 +446,9 @@ fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
             "a fully transparent service needs its own interface and the tcp transport",
         ));
     }
+    if !is_outgoing && !is_inline_service(body) && !desired.may_deliver_for(other) {
+        return Some(Skipped::failed("NOT_AGREED", format!("this host {NOTHING_AGREED}")));
+    }
     if Some(other) == desired.local {
         return Some(Skipped::failed("SAME_PEER", "this peer is both the source and the target of the service"));
     }
@@ -495,7 +519,7 @@ fn guards<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Capture> {
     routes.iter().map(|route| marked(route, 0)).collect()
 }
 
-fn marked(route: &CompiledRoute, mark: u32) -> Capture {
+pub(super) fn marked(route: &CompiledRoute, mark: u32) -> Capture {
     Capture {
         service: route.service,
         route: route.route,

@@ -1,6 +1,6 @@
 //! The `firewall` reconciler, which owns the two nftables tables, the policy routing and the routing lock.
 
-use super::neighbours;
+use super::{bindings, neighbours};
 use arctic_core::{model::CollectMap, routing::overlap};
 use arctic_host::kernel::{
     Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
@@ -81,7 +81,7 @@ pub async fn install_guards(
     let place = kernel
         .read_neighbours()
         .await
-        .map_or(ruleset.place, |found| neighbours::place_for(ruleset.mask, &ruleset.guards, &found));
+        .map_or(ruleset.place, |found| neighbours::place_for(ruleset.mask, ruleset.has_lock(), &found));
     let mut firewall = Firewall { server_ports, ..Firewall::default() };
     tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
@@ -101,7 +101,7 @@ impl fmt::Display for Drift {
             Self::TablesDeleted => "the nftables tables were deleted",
             Self::TablesChanged => "the nftables tables were changed",
             Self::PolicyChanged => "the policy routing rules or their kernel routes were changed",
-            Self::LockChanged => "the routing lock of the fail-closed routes was changed",
+            Self::LockChanged => "the routing lock was changed",
         })
     }
 }
@@ -146,7 +146,7 @@ impl Firewall {
     /// Writes the routing lock that `ruleset` needs, and returns whether that repaired another program's change.
     pub(crate) async fn lock_routing(&mut self, kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<bool, KernelError> {
         let before = self.lock.take();
-        let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { kernel.read_server_ports().await };
+        let ports = if ruleset.has_lock() { kernel.read_server_ports().await } else { Ok(BTreeSet::new()) };
         // If the tunnel's device has disappeared, its rules stay in the lock. Otherwise a reply that arrives through the
         // recreated device could make the kernel offload its flow with the plain route.
         let tunnel = ruleset.tunnel.clone().or_else(|| ruleset.lost_device.clone());
@@ -191,10 +191,16 @@ impl Firewall {
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes the nftables rules (`ON_STOP=clear`), but keeps the drop rules and the routing lock of fail-closed services.
+    /// Removes the nftables rules (`ON_STOP=clear`), but keeps those of fail-closed and held routes, with the routing lock.
     pub(crate) async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
         let server_ports = std::mem::take(&mut self.server_ports);
-        match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
+        // Conntrack keeps the flows that this host has delivered, and would send their servers' datagrams to the aliases.
+        let is_target = self.applied.as_ref().is_some_and(|applied| applied.is_target);
+        let has_aliases =
+            is_target && kernel.read_flows(bindings::from_aliases()).await.is_ok_and(|flows| !flows.is_empty());
+
+        let kept = |applied: Ruleset| (has_aliases || applied.has_lock()).then(|| applied.without_agent());
+        match std::mem::take(self).applied.map(kept) {
             Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,
             // This process has written no rules, so it keeps any fail-closed rules from the boot or an earlier agent.
             None if may_have_guards => Ok(()),

@@ -21,7 +21,7 @@ pub(super) fn without_database(guards: &Guards) -> Desired {
     Desired { services, own_networks: guards.site.left_out.clone(), ..Desired::idle(None) }
 }
 
-/// Returns the rules that a stopped agent would have left in the kernel, or `None` if nothing fails closed.
+/// Returns the rules that a stopped agent would have left in the kernel, or `None` if nothing fails closed or is held.
 pub fn stored_ruleset(guards: &Guards, exclusions: &Exclusions, mask: MarkMask, found: &Neighbours) -> Option<Ruleset> {
     let mut desired = without_database(guards);
     desired.own_networks.extend(&exclusions.own_networks);
@@ -29,7 +29,8 @@ pub fn stored_ruleset(guards: &Guards, exclusions: &Exclusions, mask: MarkMask, 
 
     let ruleset = Ruleset {
         peers: exclusions.peers(),
-        place: neighbours::place_for(mask, &routes.guards, found),
+        place: neighbours::place_for(mask, true, found),
+        holds: exclusions.holds(),
         foreign_marks: found.marks(mask),
         bridged: found.bridged.clone(),
         lacks: found.lacks.clone(),

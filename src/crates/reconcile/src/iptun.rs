@@ -72,8 +72,8 @@ impl IpTunnel {
         }
     }
 
-    /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise stops enforcing
-    /// the setting, but does not turn it off. Returns how the tunnel has changed since the last call.
+    /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise
+    /// releases it. Returns how the tunnel has changed since the last call.
     pub(crate) async fn apply(
         &mut self,
         kernel: &dyn Kernel,

@@ -12,6 +12,8 @@
 //! - `plain_flows` ends the connections that have escaped those rules.
 //! - `neighbours` adapts the firewall rules to other software on the host.
 //! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
+//! - `fallback` finds the private destinations that must not take the default route.
+//! - `strangers` keeps the neighbours on an uplink from using the host.
 //! - `guests` decides which networks stay outside a route for everything.
 //! - `iptun` finds the tunnel device for the rules and enables IP forwarding.
 //! - `tcp_entry` sends the SYNs of clients through that device.
@@ -29,6 +31,7 @@ mod conditions;
 mod desired;
 mod effect;
 pub mod explain;
+mod fallback;
 mod features;
 mod firewall;
 mod guests;
@@ -47,6 +50,7 @@ mod run;
 pub mod samples;
 mod source;
 mod status;
+mod strangers;
 mod tcp_entry;
 mod tcp_packets;
 mod tproxy;
@@ -59,6 +63,7 @@ pub use capture::CaptureSetting;
 pub(crate) use desired::RouteSet;
 pub use desired::{Compiled, Desired, Marks, Skipped, TARGET_UNREACHABLE, compile};
 pub use effect::Effect;
+pub use fallback::read_plain_routes;
 pub use features::{ESSENTIAL_FEATURE, OPTIONAL_FEATURE, examine_kernel, lacking};
 pub use firewall::install_guards;
 pub use firewall::{install_tables, shrunk};
@@ -73,4 +78,5 @@ pub use run::{Reconcile, Settings};
 pub use source::{Change, Source, StoreSource};
 pub use status::PAUSED;
 pub use status::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};
+pub use strangers::public_uplinks;
 pub use tproxy::{EngineState, Publisher};

@@ -8,7 +8,7 @@ use super::{
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
-    Capture, Expression, Family, ForeignRule, HostFacts, Link, MarkMask, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
+    Expression, Family, ForeignRule, HostFacts, Link, MarkMask, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
     latest_place_of_lock, place_before,
 };
 use ipnet::IpNet;
@@ -31,15 +31,15 @@ pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Optio
 }
 
 /// Returns the priority of Arctic's first policy rules. With fail-closed routes, it leaves room for the routing lock after them.
-pub(super) fn place_for(mask: MarkMask, guards: &[Capture], found: &Neighbours) -> u32 {
+pub(super) fn place_for(mask: MarkMask, has_lock: bool, found: &Neighbours) -> u32 {
     let (place, _) = place_before(&found.rules, mask);
-    if guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }
+    if has_lock { place.min(latest_place_of_lock(&found.rules)) } else { place }
 }
 
 /// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
 /// were found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
-    let place = place_for(ruleset.mask, &ruleset.guards, found);
+    let place = place_for(ruleset.mask, ruleset.has_lock(), found);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
         && (&ruleset.foreign_marks, ruleset.is_v6_off) == (&found.marks(ruleset.mask), found.is_v6_off)
 }

@@ -3,6 +3,7 @@
 use super::{
     adaptation::{self, Surroundings},
     desired::{Compiled, Desired, Marks, RouteSet, Skipped, compile},
+    fallback,
     features::KernelFeatures,
     firewall,
     guests::ClientNetwork,
@@ -17,7 +18,7 @@ use super::{
 };
 use arctic_core::{
     model::{Finding, TcpCapture},
-    routing::{PublicSource, ServerAddress, SiteMap},
+    routing::{PlainRoutes, PublicSource, ServerAddress, SiteMap},
 };
 use arctic_host::{
     env::TunnelState,
@@ -47,6 +48,7 @@ pub(super) struct Observed {
     /// The interfaces by which a host without a default route reaches its peers.
     pub ways_out: BTreeSet<u32>,
     pub features: KernelFeatures,
+    pub plain_routes: PlainRoutes,
 }
 
 /// What the earlier passes have left.
@@ -124,6 +126,7 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
     compiled.forwarding.set_sites(sites);
     compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
     compiled.forwarding.asks_firewall = observed.asks_firewall;
+    compiled.forwarding.unrouted = fallback::unrouted(desired, &compiled, &observed.plain_routes);
 
     if let EngineState::Failed(reason) = &observed.engines {
         without_engines(&mut compiled, reason);
@@ -154,9 +157,10 @@ fn ruleset(
     let Observed { neighbours, surroundings, features, .. } = observed;
     let marks = captures.iter().map(|capture| capture.mark);
     let may_have_lost_device = entry.device.is_none() && forwarding.ip_tunnel;
+    let holds = fallback::holds(&observed.desired, &observed.plain_routes);
 
     Ruleset {
-        place: neighbours::place_for(mask, &guards, neighbours),
+        place: neighbours::place_for(mask, !guards.is_empty() || !holds.is_empty(), neighbours),
         foreign_marks: neighbours.marks(mask),
         bridged: neighbours.bridged.clone(),
         lacks: neighbours.lacks.clone(),
@@ -167,6 +171,12 @@ fn ruleset(
         uplinks: surroundings.uplinks.clone(),
         public_addresses: surroundings.public_addresses.clone(),
         has_flowtable: surroundings.has_flowtable,
+        public_uplinks: surroundings.public_uplinks.clone(),
+        closed_uplinks: if entry.device.is_some() || may_have_lost_device {
+            surroundings.closed_uplinks.clone()
+        } else {
+            vec![]
+        },
 
         has_labels: features.has_labels,
         can_count: features.can_count == Some(true),
@@ -177,6 +187,8 @@ fn ruleset(
         engine_answers: observed.engine_answers && !captures.is_empty(),
 
         is_target: tcp_entry::is_target(compiled),
+        carries_tcp_packets: forwarding.carries_tcp_packets,
+        unrouted: forwarding.unrouted.clone(),
         tcp_as_packets: forwarding.tcp_as_packets.clone(),
         public_sources: PublicSource::all(forwarding).collect(),
         server_addresses: ServerAddress::all(forwarding).collect(),
@@ -191,6 +203,7 @@ fn ruleset(
         peers,
         captures,
         guards,
+        holds,
         own_networks,
         exceptions,
     }

@@ -7,7 +7,10 @@ use arctic_core::{
     routing::{Onward, Paths, SiteMap, is_default_route, is_single_address},
     wire::record::SiteRecord,
 };
-use arctic_host::{env::CutOff, kernel::BoxFuture};
+use arctic_host::{
+    env::CutOff,
+    kernel::{BoxFuture, Capture},
+};
 use arctic_store::{Guards, Revision, Store, StoreError};
 use ipnet::IpNet;
 use std::{
@@ -68,6 +71,7 @@ pub struct StoreSource {
     tcp_capture: Option<TcpCapture>,
     capture: Option<Arc<CaptureSetting>>,
     guards: Option<Guards>,
+    saved_holds: Vec<Capture>,
 }
 
 impl StoreSource {
@@ -93,6 +97,7 @@ impl StoreSource {
             tcp_capture: None,
             capture: None,
             guards: None,
+            saved_holds: vec![],
         }
     }
 
@@ -102,8 +107,8 @@ impl StoreSource {
     }
 
     /// Applies the guards that were saved before the database was lost, until this host is a cluster member again.
-    pub fn with_guards(self, guards: Option<Guards>) -> Self {
-        Self { guards, ..self }
+    pub fn with_guards(self, guards: Option<Guards>, saved_holds: Vec<Capture>) -> Self {
+        Self { saved_holds: if guards.is_some() { saved_holds } else { vec![] }, guards, ..self }
     }
 
     /// Makes each service pass over its targets in `cut_off` while it has another that works.
@@ -124,6 +129,7 @@ impl Source for StoreSource {
         let Some(local) = *self.local.borrow_and_update() else {
             return Ok(Desired {
                 revision,
+                saved_holds: self.saved_holds.clone(),
                 ..self.guards.as_ref().map_or(Desired::idle(None), held::without_database)
             });
         };
@@ -154,14 +160,17 @@ impl Source for StoreSource {
             desired.own_networks = v.own_site()?.left_out;
             desired.policy = v.policy_in_force(local)?.map(Arc::new);
             v.yield_to_wider_offers(local, &mut desired.services, &desired.paths)?;
-            desired.limits = v.delivery_limits(desired.policy.as_deref())?;
-            if desired.policy.is_some() || desired.limits.cluster_policy.is_some() {
+            desired.limits = v.delivery_limits(local, desired.policy.as_deref())?;
+            (desired.inherited, desired.proofs) = (v.inherited(local)?, v.proofs()?);
+            let rows = v.trusted_peers()?;
+            let has_restricted = rows.iter().any(|row| row.peer_id.is_restricted());
+            if desired.policy.is_some() || desired.limits.cluster_policy.is_some() || has_restricted {
                 desired.limits.own_addresses.extend(endpoints.iter().filter_map(|endpoint| endpoint.ip()));
             }
             self.tcp_capture = v.tcp_capture()?;
             desired.services.extend(held::service(local, &v.dropped_networks(local)?));
             desired.contested = v.is_contested()?;
-            v.trusted_peers()
+            Ok::<_, StoreError>(rows)
         })?;
         Ok(desired.with_peers(rows))
     }

@@ -2,18 +2,17 @@
 
 use super::{
     desired::{Compiled, Desired, Skipped, lacks_feature},
+    inline::routed_services,
     status::Reconciler,
 };
 use arctic_cluster::license::IP_TUNNEL;
 
-/// Lets the engines carry TCP as packets, if a service asks for that and this host can. Every peer with a service then accepts
-/// such packets, because a hub passes them on by services that use the proxy.
+/// Lets the engines carry TCP as packets if this host can. Every peer with a route accepts such packets, because any service
+/// may meet a connection that the proxy cannot take.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, has_labels: bool) {
-    if desired.tcp_as_packets.is_empty() || compiled.forwarding.services.is_empty() {
-        return;
-    }
     let is_licensed = desired.features.allows(IP_TUNNEL);
-    if has_labels && is_licensed {
+    if has_labels && is_licensed && routed_services(compiled).next().is_some() {
+        compiled.forwarding.carries_tcp_packets = true;
         compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);
     }
     for id in compiled.forwarding.services.keys().filter(|id| desired.tcp_as_packets.contains(id)) {

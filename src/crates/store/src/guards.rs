@@ -9,11 +9,11 @@ use super::{
 };
 use arctic_cluster::membership::{self, Origin};
 use arctic_core::{
-    model::{Finding, Findings, PeerId, Policy, Service, UnixTime, lock, with_causes},
-    routing::{Offer, OwnSite},
+    model::{Finding, Findings, PeerId, Policy, Ports, RouteId, Service, ServiceId, UnixTime, lock, with_causes},
+    routing::{Inherited, Offer, OwnSite},
     wire::record::{Record, RecordKey, kind},
 };
-use arctic_host::kernel::{PeerSocket, Ruleset};
+use arctic_host::kernel::{Capture, PeerSocket, Ruleset};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -42,6 +42,8 @@ pub struct Guards {
     held: Option<Vec<(IpNet, PeerId)>>,
     exempt: Vec<IpNet>,
     pub site: OwnSite,
+    #[serde(default)]
+    inherited: Option<Inherited>,
     /// Descriptions of the settings that exist only in the database, such as uplinks. They tell the operator what was lost with
     /// it.
     unsaved: BTreeSet<String>,
@@ -73,12 +75,39 @@ pub struct Exclusions {
     peers: Vec<(IpAddr, u8, u16)>,
     /// The TCP ports of the host's servers, such as SSH, which do not listen yet at boot.
     pub server_ports: BTreeSet<u16>,
+    /// The held routes, most preferred first. They too depend on what only a running agent knows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    holds: Vec<Hold>,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Hold {
+    service: ServiceId,
+    route: Option<RouteId>,
+    source: Option<IpNet>,
+    dest: Option<IpNet>,
+    ports: Ports,
 }
 
 impl Exclusions {
     pub fn of(ruleset: &Ruleset, server_ports: BTreeSet<u16>) -> Self {
         let peers = ruleset.peers.iter().map(|peer| (peer.ip, peer.protocol, peer.port)).collect();
-        Self { own_networks: ruleset.own_networks.clone(), peers, server_ports }
+        let hold = |Capture { service, route, source, dest, ports, .. }| Hold { service, route, source, dest, ports };
+        let holds = ruleset.holds.iter().cloned().map(hold).collect();
+        Self { own_networks: ruleset.own_networks.clone(), peers, server_ports, holds }
+    }
+
+    pub fn holds(&self) -> Vec<Capture> {
+        let capture = |&Hold { service, route, source, dest, ref ports }| Capture {
+            service,
+            route,
+            source,
+            dest,
+            ports: ports.clone(),
+            interface: None,
+            mark: 0,
+        };
+        self.holds.iter().map(capture).collect()
     }
 
     pub fn peers(&self) -> BTreeSet<PeerSocket> {
@@ -221,6 +250,7 @@ impl View<'_> {
             held: self.held_networks()?.map(|held| held.iter().map(|held| (held.network, held.peer)).collect()),
             exempt: self.exempt_from_hold()?,
             site: self.own_site()?,
+            inherited: Some(self.inherited(own)?),
             unsaved: self.unsaved_settings()?,
         }))
     }
@@ -255,6 +285,7 @@ impl Tx<'_> {
             self.set_exempt_from_hold(&saved.exempt)?;
         }
         self.set_own_site(&saved.site)?;
+        saved.inherited.iter().try_for_each(|inherited| self.set_inherited(inherited))?;
         self.recover_policy_copy(saved.peer_id, &saved.cluster_policy)
     }
 

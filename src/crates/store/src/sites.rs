@@ -4,13 +4,15 @@ use super::{Author, StoreError, Tx, View};
 use arctic_cluster::membership;
 use arctic_core::{
     model::{PeerId, Policy, Service},
-    routing::{DeliveryLimits, Offer, OwnSite, PathState, Paths},
+    routing::{Consent, DeliveryLimits, Inherited, Offer, OwnSite, PathState, Paths, Proofs},
     wire::record::{SiteRecord, kind},
 };
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
 const OWN_SITE: &str = "own_site";
+const INHERITED: &str = "inherited_routes";
+const PROOFS: &str = "plain_proofs";
 
 impl View<'_> {
     pub fn own_site(&self) -> Result<OwnSite, StoreError> {
@@ -55,15 +57,34 @@ impl View<'_> {
         Ok(membership::held_outside(&(&held - &routed), &self.exempt_from_hold()?))
     }
 
-    pub fn delivery_limits(&self, own_policy: Option<&Policy>) -> Result<DeliveryLimits, StoreError> {
+    /// Returns the routes from before the upgrade. Until the first start has stored them, those are all that exist.
+    pub fn inherited(&self, own: PeerId) -> Result<Inherited, StoreError> {
+        self.meta(INHERITED)?.map_or_else(|| Ok(Inherited::of(own, &self.services()?)), Ok)
+    }
+
+    pub fn proofs(&self) -> Result<Proofs, StoreError> {
+        Ok(self.meta(PROOFS)?.unwrap_or_default())
+    }
+
+    pub fn delivery_limits(&self, own: PeerId, own_policy: Option<&Policy>) -> Result<DeliveryLimits, StoreError> {
+        let consent = Consent::of(own, &membership::site_record(self, own)?);
+        let consent = consent.with_inherited(own, &self.capturing_services()?, &self.inherited(own)?);
         let (cluster_policy, unrouted) = (self.cluster_policy()?, self.own_site()?.unrouted);
         let is_needed = cluster_policy.iter().chain(own_policy).any(Policy::has_source_networks);
         let offerers = if is_needed { membership::offerers(self, &self.services()?)? } else { Default::default() };
-        Ok(DeliveryLimits { cluster_policy, offerers, unrouted, ..DeliveryLimits::default() })
+        Ok(DeliveryLimits { cluster_policy, offerers, unrouted, consent, ..DeliveryLimits::default() })
     }
 }
 
 impl Tx<'_> {
+    pub fn set_inherited(&self, inherited: &Inherited) -> Result<(), StoreError> {
+        self.set_meta(INHERITED, inherited)
+    }
+
+    pub fn set_proofs(&self, proofs: &Proofs) -> Result<(), StoreError> {
+        self.set_meta(PROOFS, proofs)
+    }
+
     pub fn set_own_site(&self, site: &OwnSite) -> Result<(), StoreError> {
         self.set_meta(OWN_SITE, site)
     }

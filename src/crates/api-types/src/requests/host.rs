@@ -70,4 +70,8 @@ pub struct UpdateSite {
     pub public_address: Option<IpAddr>,
     #[serde(default, with = "Flag")]
     pub short_cut: Option<bool>,
+    #[serde(default, with = "Flag")]
+    pub managed: Option<bool>,
+    #[serde(default, with = "Flag")]
+    pub fail_open: Option<bool>,
 }

@@ -49,6 +49,8 @@ macro_rules! with_service_settings {
             fail_open: Option<bool>,
             #[serde(default, with = "Flag")]
             tcp_as_packets: Option<bool>,
+            #[serde(default, with = "Flag")]
+            answer_early: Option<bool>,
         }
 
         impl $name {
@@ -67,6 +69,7 @@ macro_rules! with_service_settings {
                     class: self.class,
                     fail_open: self.fail_open,
                     tcp_as_packets: self.tcp_as_packets,
+                    answer_early: self.answer_early,
                 }
             }
         }

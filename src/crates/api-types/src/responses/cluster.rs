@@ -72,6 +72,10 @@ pub struct ClusterStatus {
     pub cluster_id: String,
     #[schemars(with = "Vec<Id>")]
     pub aliases: Vec<String>,
+    /// What becomes of the traffic of this host's routes while Arctic does not carry it, with one sentence for each case
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    pub fallbacks: Option<Vec<String>>,
     #[schemars(with = "Id")]
     pub local_peer_id: String,
     pub converged: bool,

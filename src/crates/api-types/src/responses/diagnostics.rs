@@ -69,6 +69,10 @@ pub struct Explanation {
     #[schemars(extend("enum" = ["captured", "excluded", "not_captured"]))]
     pub result: String,
     pub message: String,
+    /// What becomes of the traffic while Arctic does not carry it; absent if no route matches
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub fallback: Option<String>,
     #[schemars(extend("enum" = ["tproxy", "iptun", null]))]
     pub plane: Option<String>,
     #[schemars(with = "Option<Id>")]

@@ -100,6 +100,10 @@ pub struct Service {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     pub tcp_as_packets: Option<bool>,
+    /// Whether a client's connection may open before the server has accepted it; absent if not
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub answer_early: Option<bool>,
     /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Word<TrafficClass>")]
@@ -198,6 +202,10 @@ pub struct AddedRoutes {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>")]
     pub warnings: Option<Vec<String>>,
+    /// What becomes of the routes' traffic while Arctic does not carry it, and which uplinks they leave out
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    pub notes: Option<Vec<String>>,
 }
 
 /// The fields that `?wait=applied` adds to the response to an API write request.

@@ -19,7 +19,7 @@ pub struct Site {
     pub accept_routes: bool,
     /// Whether the peer may manage only itself and its own services
     pub restricted: bool,
-    /// Rules of the peer's policy; null if the peer delivers everywhere
+    /// Rules of the peer's policy; null if it has none
     pub policy: Option<Vec<String>>,
     /// Whether the peer drops the traffic for accepted offers while it cannot carry it
     pub fail_closed: bool,
@@ -42,6 +42,14 @@ pub struct Site {
     pub inline_addresses: Vec<String>,
     /// Whether the TCP connections of the inline server may take the proxy
     pub short_cut: bool,
+    /// Whether the cluster's administrators may change the inline server; absent if not
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub managed: Option<bool>,
+    /// Whether the traffic for accepted offers takes the default route while Arctic does not carry it; absent if not
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub fail_open: Option<bool>,
     /// Notes on each rule of the peer's policy, in the order of the rules
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<RuleNotes>")]
@@ -109,7 +117,7 @@ pub struct RuleNotes {
 #[serde(default)]
 #[schemars(!default)]
 pub struct Policy {
-    /// Whether the host has a policy; without one it delivers everywhere
+    /// Whether the host has a policy; without one, its offers and its role decide what it delivers
     pub enabled: bool,
     /// Rules of the policy
     pub rules: Vec<PolicyRule>,

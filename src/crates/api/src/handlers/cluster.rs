@@ -55,6 +55,7 @@ pub(crate) async fn status(r: Request) -> ApiResult {
     }
     let findings = arctic_store::with_names(r.node().findings().all(), &peers).into_iter();
     ApiAnswer::ok(&ClusterStatus {
+        fallbacks: Some(super::fallbacks::summary(&r).await?).filter(|cases| !cases.is_empty()),
         cluster_id: cluster.cluster_id.to_string(),
         aliases: texts(cluster.aliases),
         local_peer_id: own_id.to_string(),

@@ -11,7 +11,7 @@ use arctic_api_types::{
 };
 use arctic_core::{
     model::{CollectMap, PeerId, Refused, Service, ServiceBody, ServiceId},
-    routing::CompiledRoute,
+    routing::{CompiledRoute, Fallback},
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Arriving, Cause, HostFacts};
@@ -111,6 +111,27 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     {
         explanation.outcome = CaptureVerdict::NotCaptured(text);
     }
+    if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
+        && best.route.source.is_none()
+        && let Some(uplink) = status.ruleset.public_uplinks.iter().find(|uplink| uplink.excludes(&packet))
+    {
+        best.reason = Reason::Excluded;
+        let why =
+            format!("the traffic arrives on the public uplink {}, and the route does not name its source", uplink.name);
+        explanation.outcome = CaptureVerdict::Excluded(why);
+    }
+    let matching = explanation
+        .candidates
+        .iter()
+        .find(|c| matches!(c.reason, Reason::Wins | Reason::Inactive(_) | Reason::NotCarried));
+    let fallback = match matching {
+        Some(candidate) => super::fallbacks::of_packet(r, &candidate.route, flow.dest).await?,
+        None => None,
+    };
+    if let (CaptureVerdict::NotCaptured(_), Some(Fallback::Held(_))) = (&explanation.outcome, &fallback) {
+        let why = "the traffic is held, because its route cannot carry it at the moment";
+        explanation.outcome = CaptureVerdict::NotCaptured(why.to_owned());
+    }
     let mut exception = None;
     if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
         && let Some(cause) = r.node().exceptions().cause_for(&status.ruleset.captures, &packet)
@@ -169,6 +190,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     let response = responses::Explanation {
         result: result.to_string(),
         message,
+        fallback: text(fallback),
         plane: text(plane),
         service_id: text(winner.map(|(_, s)| s.id)),
         service_name: winner.map(|(_, s)| s.body.name.clone()),

@@ -16,9 +16,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 /// What a request does to the host's inline settings.
 pub(super) enum InlineChange {
-    None,
     TurnOff,
-    ShortCut(bool),
+    Update {
+        short_cut: Option<bool>,
+        managed: Option<bool>,
+    },
     /// The new settings, and all of the host's own addresses.
     TurnOn(InlineSettings, BTreeSet<IpAddr>),
 }
@@ -29,16 +31,20 @@ impl InlineChange {
         let old = r.node().store().read(|v| v.inline_settings(own))?;
         let turns_on = request.inline.unwrap_or(request.inline_interfaces.is_some());
         let turns_off = request.inline == Some(false) || request.advertise_interfaces.is_some();
-        match (turns_on, turns_off, request.short_cut) {
-            (true, true, _) => {
+        let (short_cut, managed) = (request.short_cut, request.managed);
+        match (turns_on, turns_off) {
+            (true, true) => {
                 Err(invalid("a server is either inline or has a tunnel, so give only --inline or --host-to-host"))
             }
-            (true, false, _) => Self::turn_on(r, request, old.unwrap_or_default()).await,
-            (false, true, _) => Ok(Self::TurnOff),
-            (false, false, Some(_)) if old.is_none() => {
+            (true, false) => Self::turn_on(r, request, old.unwrap_or_default()).await,
+            (false, true) => Ok(Self::TurnOff),
+            (false, false) if old.is_none() && short_cut.is_some() => {
                 Err(invalid("only an inline server has a short cut").with_hint("arctic up --inline"))
             }
-            (false, false, short_cut) => Ok(short_cut.map_or(Self::None, Self::ShortCut)),
+            (false, false) if old.is_none() && managed.is_some() => Err(invalid(
+                "--managed applies only to an inline server; administrators manage every other host anyway",
+            )),
+            (false, false) => Ok(Self::Update { short_cut, managed }),
         }
     }
 
@@ -53,6 +59,7 @@ impl InlineChange {
             interfaces,
             public_address: public_address(r, &links, &given)?,
             short_cut: request.short_cut.unwrap_or(old.short_cut),
+            managed: request.managed.unwrap_or(old.managed),
             ..old
         };
         settings.addresses = inline_addresses_for(&settings, &links);
@@ -69,9 +76,13 @@ impl InlineChange {
     /// Changes a record. A server that becomes inline withdraws what `--host-to-host` has offered.
     pub(crate) fn apply(self, record: &mut SiteRecord) {
         match self {
-            Self::None => {}
             Self::TurnOff => record.inline = None,
-            Self::ShortCut(is_on) => record.inline.iter_mut().for_each(|settings| settings.short_cut = is_on),
+            Self::Update { short_cut, managed } => {
+                if let Some(settings) = &mut record.inline {
+                    settings.short_cut = short_cut.unwrap_or(settings.short_cut);
+                    settings.managed = managed.unwrap_or(settings.managed);
+                }
+            }
             Self::TurnOn(settings, own_addresses) => {
                 let had_offers = !record.site.advertise.is_empty();
                 record

@@ -9,6 +9,7 @@ pub(super) mod connectivity;
 pub(super) mod credentials;
 pub(super) mod events;
 pub(super) mod explain;
+mod fallbacks;
 pub(super) mod flows;
 mod founder;
 pub(super) mod gossip;

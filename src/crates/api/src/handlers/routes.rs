@@ -138,13 +138,15 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     new.body.routes.retain(|route| captured.contains(&route.id));
     warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| arctic_node::hiding_warnings(v, &service, &captured))?);
+    warnings.extend(r.node().store().read(|v| arctic_node::consent_warnings(v, &new))?);
     warnings.extend(r.node().diagnostics().doctor.kernel_warnings(&new)?);
     warnings.extend(r.node().diagnostics().doctor.missing_rules_for(&new).await?);
     if r.prefers("probe") && !r.dry_run {
         warnings.extend(super::route_check::warnings(&r, std::slice::from_ref(&new.service)).await);
     }
     let warnings = (!warnings.is_empty()).then_some(warnings);
-    let added = AddedRoutes { count: ids.len(), route_ids: ids, warnings };
+    let notes = Some(super::fallbacks::notes(&r, &new).await?).filter(|notes| !notes.is_empty());
+    let added = AddedRoutes { count: ids.len(), route_ids: ids, warnings, notes };
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await
 }
 

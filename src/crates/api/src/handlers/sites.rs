@@ -115,8 +115,12 @@ fn changed(old: SiteOptions, request: &UpdateSite) -> Result<SiteOptions, Refuse
         return Err(invalid(format!("the transport {transport_type} cannot avoid metered uplinks"))
             .with_hint("add --transport kcp or --avoid-metered=false"));
     }
+    if request.fail_closed == Some(true) && request.fail_open == Some(true) {
+        return Err(invalid("a site cannot have both fail_closed and fail_open; give only one of them"));
+    }
     Ok(SiteOptions {
-        fail_closed: request.fail_closed.unwrap_or(old.fail_closed),
+        fail_closed: request.fail_closed.unwrap_or(old.fail_closed && request.fail_open != Some(true)),
+        fail_open: request.fail_open.unwrap_or(old.fail_open && request.fail_closed != Some(true)),
         transport_type,
         bandwidth_limit_mbps: request.bandwidth_limit_mbps.unwrap_or(old.bandwidth_limit_mbps),
         class: request.class.unwrap_or(old.class),
@@ -172,6 +176,8 @@ fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Site, S
         granted: grants.get(&peer.peer_id).map(texts),
         inline: inline.is_some(),
         inline_addresses: texts(inline.iter().flat_map(|inline| inline.offered()).map(IpNet::from)),
+        managed: inline.as_ref().is_some_and(|inline| inline.managed).then_some(true),
+        fail_open: options.fail_open.then_some(true),
         short_cut: inline.is_some_and(|inline| inline.short_cut),
         policy_notes: None,
     })

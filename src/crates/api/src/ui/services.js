@@ -142,6 +142,7 @@ function details(service, { cluster, loaded }) {
             fact("Target peer", target(service, cluster)),
             fact("Transport", service.effective_transport),
             service.tcp_as_packets && fact("TCP", "as packets", h("small", null, "It does not pass the proxy.")),
+            service.answer_early && fact("TCP", "answers early", h("small", null, "A connection may open before its server has accepted it.")),
             service.fail_open &&
                 fact("Without a target", "fails open", h("small", null, "New flows of its default routes go direct.")),
             service.class && fact("Class", service.class),

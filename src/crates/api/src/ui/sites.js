@@ -42,7 +42,7 @@ function offerTable(offers) {
 function policyTable({ enabled, rules, refused_by_default_total: refused }, ofCluster) {
     if (!enabled && ofCluster?.enabled) return quiet("This host has no policy of its own.");
     if (!enabled)
-        return empty("This host has no policy, so it delivers everywhere.", "arctic policy allow --to NETWORK");
+        return empty("This host has no policy, so its offers and its role decide what it delivers.", "arctic policy allow --to NETWORK");
     return [
         table("Rules", RULE_COLUMNS, rules, (rule) => rule.number),
         quiet(`Flows that were refused because no rule allows them: ${refused}.`),

@@ -237,8 +237,7 @@ fn stop_on_signal(stop: CancellationToken) -> std::io::Result<tokio::task::JoinH
             tracing::info!("ignoring {passed}: the agent does not reread any files on a signal");
         };
         tracing::info!("received {ended_by}; shutting down");
-        notify_stopping();
-        stop.cancel();
+        tokio::join!(notify_stopping(), async { stop.cancel() });
     }))
 }
 

@@ -22,13 +22,16 @@ pub struct InlineSettings {
     pub public_address: Option<IpAddr>,
     /// Whether TCP connections may take the proxy.
     pub short_cut: bool,
+    /// Whether the cluster's administrators may change the server.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub managed: bool,
     /// The present addresses of the interfaces. The agent keeps them up to date.
     pub addresses: Vec<InlineAddress>,
 }
 
 impl Default for InlineSettings {
     fn default() -> Self {
-        Self { interfaces: vec![], public_address: None, short_cut: true, addresses: vec![] }
+        Self { interfaces: vec![], public_address: None, short_cut: true, managed: false, addresses: vec![] }
     }
 }
 

@@ -70,10 +70,13 @@ service_settings! {
     }
     options {
         class: Option<TrafficClass>,
-        /// Whether the service's routes for everything leave new flows to plain routing while no target responds.
+        /// Whether the service's private destinations take plain routing while nothing carries them, and its routes for
+        /// everything leave new flows to plain routing while no target responds.
         fail_open: bool,
         /// Whether the service's TCP crosses the IP tunnel as packets, instead of passing the proxy.
         tcp_as_packets: bool,
+        /// Whether a client's connection may open before the server has accepted it.
+        answer_early: bool,
     }
 }
 

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct SiteOptions {
     pub fail_closed: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fail_open: bool,
     pub transport_type: Transport,
     pub bandwidth_limit_mbps: u32,
     pub class: Option<TrafficClass>,
@@ -18,6 +20,7 @@ impl Default for SiteOptions {
     fn default() -> Self {
         Self {
             fail_closed: false,
+            fail_open: false,
             transport_type: Transport::Auto,
             bandwidth_limit_mbps: 0,
             class: None,
@@ -32,7 +35,7 @@ impl SiteOptions {
         ServiceBody { fail_closed, transport_type, bandwidth_limit_mbps, avoid_metered, ..body }
     }
 
-    pub fn classes(self) -> ServiceOptions {
-        ServiceOptions { class: self.class, ..ServiceOptions::default() }
+    pub fn for_services(self) -> ServiceOptions {
+        ServiceOptions { class: self.class, fail_open: self.fail_open, ..ServiceOptions::default() }
     }
 }

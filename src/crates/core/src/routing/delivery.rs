@@ -1,6 +1,6 @@
 //! Decides whether this host delivers the traffic that a peer sends it (sites.md §2).
 
-use super::{Forwarding, Offerers, is_private, is_routable_host};
+use super::{Consent, Forwarding, Offerers, is_private, is_routable_host};
 use crate::model::{Denial, Destination, PeerId, Policy, PolicyRule, Sender};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
@@ -15,6 +15,14 @@ pub struct DeliveryLimits {
     pub unrouted: BTreeSet<IpNet>,
     /// The host's own addresses, including public ones behind NAT. `allow to internet` does not admit them.
     pub own_addresses: BTreeSet<IpAddr>,
+    pub consent: Consent,
+}
+
+impl DeliveryLimits {
+    /// Returns whether a policy decides what the host delivers, in place of its offers.
+    pub fn has_widening_policy(&self, own_policy: Option<&Policy>) -> bool {
+        own_policy.is_some() || self.cluster_policy.is_some() && !self.consent.obeys_only_root
+    }
 }
 
 /// Why a host does not deliver traffic.
@@ -23,6 +31,8 @@ pub struct DeliveryLimits {
 pub enum Withheld {
     ByHost(Denial),
     ByCluster(Denial),
+    /// The host has no policy, and its offers do not cover the destination.
+    NotAgreed,
     /// The host offers the address, but has only a default route for it, which would send the traffic to its internet provider.
     NoRoute,
     SiteDown,
@@ -30,7 +40,7 @@ pub enum Withheld {
 
 impl Withheld {
     pub fn is_by_policy(self) -> bool {
-        matches!(self, Self::ByHost(_) | Self::ByCluster(_))
+        matches!(self, Self::ByHost(_) | Self::ByCluster(_) | Self::NotAgreed)
     }
 
     /// Returns the reason in terms of the host's own policy.
@@ -40,6 +50,16 @@ impl Withheld {
 }
 
 impl Forwarding {
+    /// Returns whether delivering to this address, after NAT, would hand a private destination to the provider.
+    pub fn is_unrouted(&self, ip: IpAddr) -> bool {
+        self.unrouted.iter().any(|network| network.contains(&ip))
+    }
+
+    /// Returns this host's own addresses, as far as its deliveries need them.
+    pub fn own_addresses(&self) -> &BTreeSet<IpAddr> {
+        &self.sites.limits.own_addresses
+    }
+
     /// Like [`Self::check_delivery`], for a client whose address is not known.
     pub fn check_policy(&self, from: PeerId, to: Destination) -> Result<(), Denial> {
         self.check_delivery(from, None, to).map_err(Withheld::denial)
@@ -47,7 +67,7 @@ impl Forwarding {
 
     /// Checks whether this host may deliver the traffic of a client behind the peer `from`.
     pub fn check_delivery(&self, from: PeerId, client: Option<IpAddr>, to: Destination) -> Result<(), Withheld> {
-        let DeliveryLimits { cluster_policy, offerers, unrouted, own_addresses } = &self.sites.limits;
+        let DeliveryLimits { cluster_policy, offerers, unrouted, own_addresses, consent } = &self.sites.limits;
         let check = |policy: &Policy| {
             let sender = offerers.sender(from, self.peers.get(&from).ok_or(Denial::NotAllowed)?.public_key, client);
             let mut addresses = [to.ip].into_iter().chain(self.sites.host_behind(to.ip));
@@ -68,6 +88,10 @@ impl Forwarding {
             return Err(if is_down { Withheld::SiteDown } else { Withheld::ByHost(Denial::NotAllowed) });
         }
         cluster_policy.as_ref().map(check).transpose().map_err(Withheld::ByCluster)?;
+        let is_own = own_addresses.contains(&to.ip) || self.sites.host_behind(to.ip).next().is_some();
+        if !self.sites.limits.has_widening_policy(self.policy.as_deref()) && !consent.covers(from, to, is_own) {
+            return Err(Withheld::NotAgreed);
+        }
         let is_unrouted = unrouted.range(..=IpNet::from(to.ip)).next_back().is_some_and(|net| net.contains(&to.ip));
         if is_unrouted && !self.passes_on(from, to.ip) { Err(Withheld::NoRoute) } else { Ok(()) }
     }
@@ -81,6 +105,11 @@ impl Forwarding {
             }
             (Withheld::ByCluster(denial), Some(policy)) => {
                 (Some(policy.cluster_rule_of(denial)), policy.describe(denial, "the cluster"))
+            }
+            (Withheld::NotAgreed, _) => {
+                let reason =
+                    "this host has not agreed to deliver there; `arctic policy allow --to NETWORK` widens that";
+                (Some(Policy::default().rule_of(Denial::NotAllowed)), reason.to_owned())
             }
             (Withheld::SiteDown, _) => (None, "the address is at another site, which is down".to_owned()),
             _ => (None, "this host offers the address, but has only a default route for it".to_owned()),

@@ -98,8 +98,16 @@ pub struct Forwarding {
     pub failed_open: BTreeSet<ServiceId>,
     /// Whether the host's forward and input rules judge what it delivers, as they do in the delivery mode `forward`.
     pub asks_firewall: bool,
-    /// The services of the whole cluster that carry TCP as packets. While there is none, the IP tunnel refuses all TCP.
+    /// Whether the IP tunnel can carry TCP. Otherwise it refuses all segments.
+    pub carries_tcp_packets: bool,
+    /// The services of the whole cluster that carry all of their TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
+    /// The fwmark numbers of the services whose clients may get their SYN-ACK before the server has accepted the connection.
+    pub answers_early: BTreeSet<u32>,
+    /// The peers that run the previous release, which refuses a stream header with a flag that it does not know.
+    pub earlier_peers: BTreeSet<PeerId>,
+    /// The private networks that peers route to this host, and that its default route would send to its provider.
+    pub unrouted: Vec<IpNet>,
     pub inline: InlineTable,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,

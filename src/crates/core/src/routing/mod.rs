@@ -2,12 +2,15 @@
 //! the engines read.
 
 mod classes;
+mod consent;
 mod delay;
 mod delivery;
 mod egress;
 mod explain;
+mod fallback;
 mod forwarding;
 mod index;
+mod inherited;
 mod inline;
 mod kernel_routes;
 mod networks;
@@ -23,11 +26,14 @@ mod servers;
 mod site_map;
 
 pub use classes::ClassTable;
+pub use consent::{Consent, NOTHING_AGREED};
 pub use delay::is_clearly_shorter;
 pub use delivery::{DeliveryLimits, Withheld, is_credible_client};
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
+pub use fallback::{Fallback, FallbackFacts, PlainRoutes, Proofs};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
+pub use inherited::Inherited;
 pub use inline::{InlineHost, InlinePeer, InlineTable};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
 pub use networks::{

@@ -29,8 +29,8 @@ impl ServerAddress {
     }
 }
 
-/// Returns whether a flow of the peer `from` that cannot keep its client's address must reach `dest` from an alias. Between two
-/// servers, this host's own address would make a stranger count as local.
+/// Returns whether a flow of the peer `from` that cannot keep its client's address must keep its alias even if this server
+/// forwards it, as to a container. This host's own address would make a stranger count as local.
 pub fn shows_alias(forwarding: &Forwarding, from: PeerId, dest: IpAddr) -> bool {
     forwarding.sites.server_addresses().any(|own| own == dest) && forwarding.sites.is_server(from)
 }

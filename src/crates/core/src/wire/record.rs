@@ -237,12 +237,20 @@ pub struct SiteRecord {
     /// The owner's IPv4 addresses in the networks that another member offers too, each with its prefix length.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<ipnet::IpNet>,
+    /// The owner's API at its private addresses in the networks that peers route to it. They try plain routing there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routed_addresses: Vec<std::net::SocketAddr>,
     /// The settings and addresses of an inline server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inline: Option<crate::model::InlineSettings>,
 }
 
 impl SiteRecord {
+    /// Returns whether the owner is an inline server that the cluster's administrators may not change.
+    pub fn obeys_only_root(&self) -> bool {
+        self.inline.as_ref().is_some_and(|inline| !inline.managed)
+    }
+
     /// Returns whether the owner has its site's virtual router address, which is a /32 beside its own address in that network.
     pub fn is_master(&self) -> bool {
         let mut single = self.addresses.iter().filter(|address| address.prefix_len() == address.max_prefix_len());

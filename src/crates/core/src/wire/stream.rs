@@ -1,7 +1,7 @@
 //! The header of a stream between two peers, and the target peer's reply (dataplane.md §1.3). All numbers are
 //! big-endian.
 //!
-//! The header is `length:u16 version:u8 flags:u8 service:16 source:addr dest:addr [ticket:u64]`. `length` counts the
+//! The header is `length:u16 version:u8 flags:u8 service:16 source:addr dest:addr [ticket:u64] [dscp:u8]`. `length` counts the
 //! bytes that follow it, and `addr` is `family:u8 (4|6) address:(4|16) port:u16`. The reply is `version:u8 code:u8`,
 //! and code 0 means success.
 
@@ -10,12 +10,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub(crate) const STREAM_VERSION: u8 = 1;
 /// The maximum size of a stream header, including its length field.
-pub const HEADER_MAX_BYTES: usize = LENGTH_BYTES + 2 + 16 + 2 * (1 + 16 + 2) + 8;
+pub const HEADER_MAX_BYTES: usize = LENGTH_BYTES + 2 + 16 + 2 * (1 + 16 + 2) + 8 + 1;
 pub const REPLY_BYTES: usize = 2;
 const LENGTH_BYTES: usize = 2;
 const FLAG_TRANSPARENT: u8 = 1;
 const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
+const FLAG_DSCP: u8 = 8;
+const FLAG_MAY_DECLINE: u8 = 16;
+/// The first release that knows the last two flags.
+pub const LONGER_HEADERS_SINCE: &str = "0.8.0";
 /// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
 const API_PORT: u16 = 1;
 
@@ -47,6 +51,10 @@ pub struct StreamHeader {
     /// The stream's ticket, which is an ID for deduplication. If the source peer sends the same stream over two
     /// connections, the target peer recognizes the duplicate by its ticket and connects to the destination only once.
     pub ticket: Option<u64>,
+    /// The DSCP of the client's SYN.
+    pub dscp: u8,
+    /// Whether the source peer can still carry the connection as packets, if the target peer declines the stream.
+    pub may_decline: bool,
 }
 
 impl StreamHeader {
@@ -54,7 +62,16 @@ impl StreamHeader {
     /// any release rejects without connecting. Receiving that rejection shows that the peer is reachable.
     pub fn echo(service: ServiceId) -> Self {
         let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Self { service, source: nowhere, dest: nowhere, transparent: false, limited: false, ticket: None }
+        Self {
+            service,
+            source: nowhere,
+            dest: nowhere,
+            transparent: false,
+            limited: false,
+            ticket: None,
+            dscp: 0,
+            may_decline: false,
+        }
     }
 
     pub fn is_echo(&self) -> bool {
@@ -74,13 +91,20 @@ impl StreamHeader {
 
     pub fn encode(&self) -> Vec<u8> {
         let ticket = self.ticket.is_some();
-        let flags = [(self.transparent, FLAG_TRANSPARENT), (self.limited, FLAG_LIMITED), (ticket, FLAG_TICKET)];
+        let flags = [
+            (self.transparent, FLAG_TRANSPARENT),
+            (self.limited, FLAG_LIMITED),
+            (ticket, FLAG_TICKET),
+            (self.dscp != 0, FLAG_DSCP),
+            (self.may_decline, FLAG_MAY_DECLINE),
+        ];
         let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum();
         let mut out = vec![0, 0, STREAM_VERSION, flags];
         out.extend(self.service.to_bytes());
         put_addr(&mut out, self.source);
         put_addr(&mut out, self.dest);
         out.extend(self.ticket.iter().flat_map(|ticket| ticket.to_be_bytes()));
+        out.extend((self.dscp != 0).then_some(self.dscp));
         let length = (out.len() - LENGTH_BYTES) as u16;
         out[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
         out
@@ -100,7 +124,7 @@ impl StreamHeader {
         }
         let Some(mut body) = rest.get(..length) else { return Ok(None) };
         let [_version, flags] = take(&mut body)?;
-        if flags & !(FLAG_TRANSPARENT | FLAG_LIMITED | FLAG_TICKET) != 0 {
+        if flags & !(FLAG_TRANSPARENT | FLAG_LIMITED | FLAG_TICKET | FLAG_DSCP | FLAG_MAY_DECLINE) != 0 {
             return Err(StreamError::Malformed("unknown flag"));
         }
         let header = Self {
@@ -110,6 +134,8 @@ impl StreamHeader {
             transparent: flags & FLAG_TRANSPARENT != 0,
             limited: flags & FLAG_LIMITED != 0,
             ticket: if flags & FLAG_TICKET != 0 { Some(u64::from_be_bytes(take(&mut body)?)) } else { None },
+            dscp: if flags & FLAG_DSCP != 0 { take_dscp(&mut body)? } else { 0 },
+            may_decline: flags & FLAG_MAY_DECLINE != 0,
         };
         if body.is_empty() {
             Ok(Some((header, LENGTH_BYTES + length)))
@@ -133,6 +159,11 @@ fn take<const N: usize>(body: &mut &[u8]) -> Result<[u8; N], StreamError> {
     let (head, rest) = body.split_first_chunk::<N>().ok_or(StreamError::Malformed("too short"))?;
     *body = rest;
     Ok(*head)
+}
+
+fn take_dscp(body: &mut &[u8]) -> Result<u8, StreamError> {
+    let [dscp @ 1..64] = take(body)? else { return Err(StreamError::Malformed("the DSCP is out of range")) };
+    Ok(dscp)
 }
 
 fn take_addr(body: &mut &[u8]) -> Result<SocketAddr, StreamError> {
@@ -167,7 +198,8 @@ words! {
             "routing loop: the target peer opened this connection itself, and its packets to the destination \
                  come back to the source peer";
         Repeated = 13, "exit_repeated", "the target peer already received this stream on another connection";
-        Policy = 14, "exit_policy", "the policy of the target peer does not allow the connection";
+        Policy = 14, "exit_policy", "the policy or the offers of the target peer do not allow the connection";
+        Declined = 15, "exit_declined", "the connection travels as packets, because a rule of the target's firewall must see them";
     }
 }
 
@@ -199,9 +231,11 @@ mod tests {
     }
 
     fn header() -> impl Strategy<Value = StreamHeader> {
-        let options = any::<(bool, bool, Option<u64>)>();
+        let options = (any::<(bool, bool, Option<u64>, bool)>(), 0..64u8);
         let parts = (any::<[u8; 16]>(), addr(), addr(), options);
-        parts.prop_map(|(id, source, dest, (transparent, limited, ticket))| StreamHeader {
+        parts.prop_map(|(id, source, dest, ((transparent, limited, ticket, may_decline), dscp))| StreamHeader {
+            dscp,
+            may_decline,
             service: ServiceId::from_bytes(id),
             source,
             dest,
@@ -269,6 +303,8 @@ mod tests {
             transparent: false,
             limited: false,
             ticket: None,
+            dscp: 0,
+            may_decline: false,
         };
         let mut other_version = header.encode();
         other_version[2] = 9;

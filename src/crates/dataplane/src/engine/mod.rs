@@ -12,7 +12,7 @@ use crate::{
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
     proxy::{
-        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Moves, Outages, Reachability,
+        Admission, Chooser, Copier, Destinations, Dscps, Exit, Intercept, ListenError, Moves, Outages, Reachability,
         ReturnRoutes, Source, SynAckGate, Targets, synack,
     },
     session::{self, Callees, Predecessors, Sessions},
@@ -331,7 +331,7 @@ impl Engine {
     /// Flushes, for a limited time, the buffered data of flows whose sender has finished, and logs what remains
     /// undelivered. No new flows are accepted afterwards.
     pub(crate) async fn finish_deliveries(&self) {
-        self.source.copier.deliveries.finish(&self.control, self.source.timing.stop).await;
+        self.source.copier.deliveries.finish(&self.control, self.source.timing.stalled_stop).await;
     }
 
     /// Shuts the engine down: flushes the flows whose sender has finished, resets all other flows, closes the
@@ -429,6 +429,7 @@ fn assemble(
         sessions: sessions.clone(),
         chooser,
         copier,
+        dscps: Dscps::default(),
         destinations: Destinations::default(),
         marks: Default::default(),
         targets: Targets::default(),

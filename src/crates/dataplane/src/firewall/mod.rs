@@ -8,6 +8,7 @@
 mod connections;
 pub(crate) mod probe;
 mod relay;
+mod streams;
 
 pub(crate) use connections::{Denial, Permission};
 
@@ -19,6 +20,7 @@ use arctic_core::{
 use arctic_host::kernel::VERDICTS_GROUP;
 use arctic_linux::{
     SocketRoutes,
+    packet_rules::PacketRules,
     verdicts::{DeliveryRules, Verdicts},
 };
 use arctic_transport::iptun::{offload::FRAME_HEADER_BYTES, packet::Header};
@@ -47,6 +49,9 @@ pub(crate) struct Firewall {
     last_steered: Mutex<Option<Instant>>,
     /// Whether the kernel has refused the last conntrack entry for a probe.
     is_tracking_refused: AtomicBool,
+    packet_rules: Arc<PacketRules>,
+    /// When a stream was last declined for one of those rules, while that is reported.
+    last_declined: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -75,12 +80,19 @@ impl Firewall {
             routes: Mutex::default(),
             last_steered: Mutex::default(),
             is_tracking_refused: AtomicBool::new(false),
+            packet_rules: Arc::default(),
+            last_declined: Mutex::default(),
         })
     }
 
     /// Returns whether the firewall judges what this host delivers.
     pub(crate) fn is_asked(&self, forwarding: &Forwarding) -> bool {
         self.has_tunnel && forwarding.asks_firewall
+    }
+
+    /// Returns whether Arctic's rules can return a server's segments to a connection from an alias.
+    pub(crate) fn has_aliases(&self, forwarding: &Forwarding) -> bool {
+        self.has_tunnel && forwarding.ip_tunnel
     }
 
     /// Begins to send probes through the tunnel's device, unless one is attached already. Reports a finding if no verdicts can be

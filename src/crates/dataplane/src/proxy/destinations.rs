@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// The time within which a client is expected to complete the TCP handshake after its SYN-ACK, unless it has abandoned
 /// the connection.
-pub(super) const CLIENT_WITHIN: Duration = Duration::from_secs(1);
+const CLIENT_WITHIN: Duration = Duration::from_secs(1);
 /// The maximum number of destinations that are remembered as open, and as closed.
 const MAX_KNOWN: usize = 32_768;
 /// The number of consecutive connections that a destination must accept to count as reliable. The source peer's kernel

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     call::Called,
-    firewall::{Denial, Firewall, Permission, probe::Probe},
+    firewall::{Firewall, Permission, probe::Probe},
     host::{Host, is_local},
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
@@ -73,8 +73,7 @@ const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// How long a test connection waits for the firewall's verdict before it reports that the firewall drops it.
-const TEST_VERDICT_WITHIN: Duration = Duration::from_secs(2);
+const UNROUTED: &str = "only the default route leads to this private address; add a kernel route, or use --fail-open";
 
 /// The local and destination address of the target peer's connection to a server, tracked to detect forwarding loops.
 /// Connections that use the client's address and port are not tracked.
@@ -376,8 +375,10 @@ impl Exit {
             Ok((server, taken, permission)) => (Arc::new(server), taken, permission),
             Err(refusal) => {
                 drop(delivery);
-                flow_span(header.source, header.dest)
-                    .in_scope(|| self.report(peer, &header, carrier.transport(), refusal));
+                if refusal != StreamRefusal::Declined {
+                    flow_span(header.source, header.dest)
+                        .in_scope(|| self.report(peer, &header, carrier.transport(), refusal));
+                }
                 return self.refuse(carrier, refusal).await;
             }
         };
@@ -455,6 +456,9 @@ impl Exit {
                 Err(why) if matches!(refusal, StreamRefusal::Policy | StreamRefusal::Unreachable) => {
                     self.counters.deny(self.ends_of(header, by), &forwarding, why)
                 }
+                _ if refusal == StreamRefusal::Unreachable && forwarding.is_unrouted(dest.ip()) => {
+                    self.counters.flows.refuse(self.ends_of(header, by), UNROUTED.into())
+                }
                 _ => self.counters.flows.refuse(self.ends_of(header, by), refusal.text().into()),
             }
         } else {
@@ -496,11 +500,14 @@ impl Exit {
         let syn = Probe::syn(shown, client.port(), named, forwarding.passes_on(peer, named.ip()));
         let deadline = Instant::now() + self.timing.exit_connect;
         let permission = match self.firewall.is_asked(&forwarding) {
-            true => self.ask_firewall(syn, deadline).await?,
+            true => self.firewall.judge_stream(syn, header.may_decline, deadline).await?,
             false => Permission::assumed(syn),
         };
         let dest = permission.dest();
         let is_translated = dest != named;
+        if forwarding.is_unrouted(dest.ip()) {
+            return Err(StreamRefusal::Unreachable);
+        }
         if is_translated && self.host.forbids(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
@@ -519,12 +526,19 @@ impl Exit {
         if !is_onward {
             self.counters.handshakes.with_servers.begin(handshake, Instant::now());
         }
-        let options = match permission.followed.filter(|_| !is_onward) {
-            Some(way) => EdgeOptions { mark: mark | way.mark, mss: permission.mss, link: way.link },
-            None => EdgeOptions { mark, mss: permission.mss, link: None },
+        let way = permission.followed.filter(|_| !is_onward);
+        let options = EdgeOptions {
+            mark: mark | way.map_or(0, |way| way.mark),
+            mss: permission.mss,
+            link: way.and_then(|way| way.link),
+            dscp: header.dscp,
         };
+        // With one of this host's own addresses, the client would count as local.
+        let is_for_host = self.firewall.has_aliases(&forwarding)
+            && forwarding.own_addresses().contains(&dest.ip())
+            && is_local(dest.ip());
         let alias = SocketAddr::new(shared_alias(Family::of(dest.ip())), client.port());
-        let dialling = match !is_kept && !is_onward && shows_alias(&forwarding, peer, named.ip()) {
+        let dialling = match !is_kept && !is_onward && (is_for_host || shows_alias(&forwarding, peer, named.ip())) {
             true => self.dial(alias, dest, true, options),
             false => self.dial(client, dest, is_kept, options),
         };
@@ -559,22 +573,6 @@ impl Exit {
         start_small(&server).map_err(|e| refusal_of(&e))?;
         let permission = Permission::assumed(Probe::syn(None, header.source.port(), dest, false));
         Ok((server, Taken { _dialled: None, _place: place, short_cut: Some(proxied) }, permission))
-    }
-
-    /// Asks the host's firewall about a new connection. A refusal matches what the client would have seen with plain routing.
-    async fn ask_firewall(&self, syn: Probe, deadline: Instant) -> Result<Permission, StreamRefusal> {
-        let is_test = syn.client_port == 0;
-        let deadline = if is_test { Instant::now() + TEST_VERDICT_WITHIN } else { deadline };
-        match timeout_at(deadline, self.firewall.admit(syn)).await {
-            Ok(Ok(permission)) => Ok(permission),
-            Ok(Err(Denial::Unreachable)) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
-                Err(StreamRefusal::Unreachable)
-            }
-            // A test connection must blame the firewall, not the server.
-            _ if is_test => Err(StreamRefusal::ForbiddenSource),
-            Ok(_) => Err(StreamRefusal::ConnectionRefused),
-            Err(_) => Err(StreamRefusal::ConnectionTimedOut),
-        }
     }
 
     /// Returns the forwarding snapshot whose service and route permit an incoming stream. If the service or route is

@@ -60,7 +60,7 @@ pub(super) fn no_timeouts() -> Timing {
         warm: NEVER,
         unused: NEVER,
         drain: NEVER,
-        stop: NEVER,
+        stalled_stop: NEVER,
         silence: NEVER,
         after_client: NEVER,
         cut_reply: NEVER,

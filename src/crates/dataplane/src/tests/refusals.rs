@@ -191,7 +191,7 @@ async fn read_reply(stream: &mut TlsStream<TcpStream>) -> StreamReply {
 fn header(pair: &Pair, server: &Server) -> StreamHeader {
     let source = "10.0.0.1:5000".parse().unwrap();
     let dest = server.dest();
-    StreamHeader { service: pair.service, source, dest, transparent: false, limited: false, ticket: None }
+    StreamHeader { source, dest, ..StreamHeader::echo(pair.service) }
 }
 
 #[tokio::test]

@@ -20,6 +20,9 @@ use std::{
 };
 use tokio::sync::watch;
 
+/// The longest time for which a clean shutdown delivers data.
+pub const DELIVERY_MAX: Duration = Duration::from_secs(5 * 60);
+
 /// When the session with a peer stays open without traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upkeep {

@@ -12,8 +12,8 @@ mod usage;
 
 pub use clock::{Clock, SystemClock};
 pub use engines::{
-    Carried, Choice, CutOff, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds,
-    FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, ObservedFlow, Questions, ReachRetired,
+    Carried, Choice, CutOff, DELIVERY_MAX, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow,
+    FlowEnds, FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, ObservedFlow, Questions, ReachRetired,
     RunningEngines, ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};

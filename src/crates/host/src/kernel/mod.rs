@@ -58,8 +58,8 @@ pub use program::{
     Action, Base, Chain, ChainKind, Covers, Elements, FlowKey, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
 };
 pub use ruleset::{
-    ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
-    Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
+    ANSWERS_GROUP, AS_PACKETS_FOR, Capture, ClosedUplink, DECLINING_PRIORITY, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY,
+    PeerSocket, PublicUplink, Ruleset, TABLE_TCP, TABLE_TUNNEL, Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
 };
 pub use sample::{DropPoint, Obstacle, Sample, SampleStage};
 pub use setting::{HostSetting, IpForwarding, SettingsChange};
@@ -117,8 +117,8 @@ pub trait Kernel: Send + Sync {
     /// have been applied, so the caller must retry.
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>>;
 
-    /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise Arctic stops enforcing
-    /// the setting but does not disable it, because other programs may rely on it by now (dataplane.md §3). Returns
+    /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise turns off what Arctic has
+    /// turned on, unless another program may rely on it by now (dataplane.md §3). Returns
     /// whether any sysctl was changed. It also applies or restores the settings that `entry` needs.
     fn set_forwarding(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>>;
 
@@ -142,7 +142,7 @@ pub trait Kernel: Send + Sync {
     fn who_has<'a>(&'a self, link: &'a str, address: IpAddr) -> BoxFuture<'a, Result<Option<Mac>, KernelError>>;
 
     /// Applies the `wanted` sysctls unless their values are already adequate, and restores those that Arctic changed
-    /// earlier and no longer wants. IP forwarding is never restored, because other programs may rely on it by now.
+    /// earlier and no longer wants.
     /// Settings of missing links are skipped.
     fn set_host_settings<'a>(
         &'a self,

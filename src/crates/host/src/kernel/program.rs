@@ -221,13 +221,7 @@ impl Rule {
             Expression::Tproxy => has_action(|action| matches!(action, Action::Tproxy(_))),
             Expression::Masquerade => has_action(|action| *action == Action::Masquerade),
             Expression::SourceNat => has_action(|action| {
-                matches!(
-                    action,
-                    Action::KeepSource(_)
-                        | Action::TranslateTo(_)
-                        | Action::TranslateFrom(_)
-                        | Action::MasqueradeLocally(_)
-                )
+                matches!(action, Action::KeepSource(_) | Action::TranslateTo(_) | Action::TranslateFrom(_))
             }),
         }
     }
@@ -388,6 +382,10 @@ pub enum Match {
     OriginalBytesTo(u64),
     /// The IP packet has more bytes than this.
     LongerThan(u32),
+    /// The TCP segment has the option with this number.
+    TcpOption(u8),
+    /// The packet's DSCP is not zero.
+    HasDscp(Family),
     /// The TCP segment has the PSH flag.
     Pushed,
     /// A segment of this connection has recently reached [`Action::NoteJudged`].
@@ -506,9 +504,6 @@ pub enum Action {
     /// Gives the packet the address of its outgoing interface. If the rule's [`Match::Source`] names a network within
     /// `onward_network`, the packet also gets a random port.
     Masquerade,
-    /// Gives a packet for this host its destination as its source, unless that is a broadcast or anycast address. The port is
-    /// random, or an NTP or SIP server would see its own address and port.
-    MasqueradeLocally(Family),
     /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from masquerading it.
     KeepSource(Family),
     /// Passes a copy of the packet, with its connection mark, to the process that listens on this nflog group, and

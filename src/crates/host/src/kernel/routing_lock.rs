@@ -1,4 +1,4 @@
-//! The routing lock, which stops the traffic of fail-closed routes without any firewall rule (dataplane.md §7).
+//! The routing lock, which stops the traffic of fail-closed and held routes without any firewall rule (dataplane.md §7).
 //!
 //! Its policy rules follow those that route captured packets. They lead what remains of a fail-closed route to a dead end:
 //!
@@ -18,7 +18,7 @@
 
 use super::{Capture, Family, ForeignRule, LOOPBACK, OuterPackets, POLICY_PLACES, Ruleset, main_table_alias};
 use arctic_core::{
-    model::special_networks,
+    model::{Ports, special_networks},
     routing::overlap,
     wire::ip::{ICMP, ICMP_V6, TCP, UDP},
 };
@@ -118,6 +118,11 @@ impl RoutingLock {
         let mut lock = Self::default();
         for family in Family::BOTH {
             let guards: Vec<_> = ruleset.guards.iter().filter(|guard| guard.families().any(|f| f == family)).collect();
+            // The firewall rules exempt what a held route's source or ports leave out, so it costs no policy rule of its own.
+            let of_family = ruleset.holds.iter().filter(|hold| hold.families().any(|f| f == family));
+            let holds =
+                Vec::from_iter(of_family.map(|hold| Capture { source: None, ports: Ports::ANY, ..hold.clone() }));
+            let guards = Vec::from_iter(guards.into_iter().chain(&holds));
             if !guards.is_empty() {
                 let mut builder = Builder { ruleset, family, lock: &mut lock };
                 builder.exempt(&guards, server_ports);

@@ -106,8 +106,7 @@ impl HostSetting {
     }
 
     /// Returns whether the sysctl `key` enables IP forwarding, or keeps router advertisements accepted while forwarding
-    /// is on. Arctic never restores the old value of such a sysctl, because programs such as Docker and libvirt check
-    /// it only once and then rely on it.
+    /// is on. Programs such as Docker and libvirt check such a sysctl only once, and then rely on it.
     pub fn is_of_forwarding(key: &str) -> bool {
         key == Self::Forwarding.key() || key == Self::ForwardingV6.key() || key.ends_with("/accept_ra")
     }
@@ -132,6 +131,8 @@ pub struct IpForwarding {
     pub off: BTreeSet<Family>,
     /// The families that the host forwards because an agent turned forwarding on since the last boot.
     pub turned_on: BTreeSet<Family>,
+    /// The interfaces that the host had when an agent turned forwarding on.
+    pub earlier_links: BTreeSet<String>,
     /// How many times this process has turned IP forwarding on.
     pub changes: u64,
 }

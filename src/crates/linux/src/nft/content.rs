@@ -111,9 +111,10 @@ pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
 }
 
 fn is_expiring(set: &Message) -> bool {
-    field(set, 2)
-        .map(text)
-        .is_some_and(|name| EXPIRING.contains(&name.as_str()) || name.starts_with(sets::TRIAL_PREFIX))
+    field(set, 2).map(text).is_some_and(|name| {
+        EXPIRING.contains(&name.as_str())
+            || [sets::TRIAL_PREFIX, sets::DECLINED_PREFIX].iter().any(|start| name.starts_with(start))
+    })
 }
 
 struct Digest(Sha256);
@@ -130,7 +131,7 @@ impl Hasher for Digest {
 }
 
 /// Returns the nftables generation, which counts the commits of all programs in this network namespace.
-pub(super) fn generation(netlink: &Netlink) -> Result<u32, KernelError> {
+pub(crate) fn generation(netlink: &Netlink) -> Result<u32, KernelError> {
     let listed_values =
         netlink.list((SUBSYSTEM << 8) | GETGEN, NLM_F_ACK, READING, |w| w.raw(&[FAMILY_ALL, 0, 0, 0]))?;
     Ok(listed_values.first().map_or(0, |message| number(message, 1)))

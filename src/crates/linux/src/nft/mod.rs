@@ -21,7 +21,9 @@ pub(crate) use content::expected;
 pub(crate) use content::{changes_foreign_rules, concerns_us, is_deletion_of_our_table};
 pub(crate) use counters::TraceTable;
 pub(crate) use counters::read_counters;
-pub(crate) use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
+pub(crate) use firewall_check::{
+    check_readable, find as find_barriers, find_obstacles, find_packet_rule, foreign_chains, has_packet_rules, has_ufw,
+};
 pub(crate) use liveness::Liveness;
 pub(crate) use liveness::RENEWING;
 pub(crate) use support::{can_count, has_flowtable, has_tftp_helper, lacks};
@@ -34,7 +36,7 @@ use arctic_host::kernel::{
     Action, Base, Chain, ChainKind, Hook, KernelError, Rule, Set, TABLE_TCP, TABLE_TUNNEL, Table,
 };
 use comment::comment;
-use content::generation;
+pub(crate) use content::generation;
 use element::{Element, SetShape};
 use expression::expressions;
 use std::collections::BTreeSet;

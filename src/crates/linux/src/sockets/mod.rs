@@ -115,6 +115,25 @@ pub fn drop_syns(listener: &TcpListener) -> io::Result<()> {
     ])
 }
 
+/// Makes a connection drop every segment with data, so that it acknowledges no more. ACKs and resets still arrive.
+pub fn refuse_data(stream: &TcpStream) -> io::Result<()> {
+    use libc::{
+        BPF_ABS, BPF_ALU, BPF_B, BPF_JGT, BPF_JMP, BPF_LD, BPF_LEN, BPF_LSH, BPF_MISC, BPF_RET, BPF_RSH, BPF_TAX, BPF_X,
+    };
+    const HEADER_LENGTH_OFFSET: u32 = 12;
+    let step = |code: u32, skip_if_false, value| socket2::SockFilter::new(code as u16, 0, skip_if_false, value);
+    socket2::SockRef::from(stream).attach_filter(&[
+        step(BPF_LD | BPF_B | BPF_ABS, 0, HEADER_LENGTH_OFFSET),
+        step(BPF_ALU | BPF_RSH, 0, 4),
+        step(BPF_ALU | BPF_LSH, 0, 2),
+        step(BPF_MISC | BPF_TAX, 0, 0),
+        step(BPF_LD | BPF_LEN, 0, 0),
+        step(BPF_JMP | BPF_JGT | BPF_X, 1, 0),
+        step(BPF_RET, 0, 0),
+        step(BPF_RET, 0, u32::MAX),
+    ])
+}
+
 /// Binds to all IPv4 and IPv6 addresses, or only to IPv4 if the host has no IPv6 support or no IPv6 address.
 pub(super) fn bind_everywhere<T>(port: u16, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
@@ -211,17 +230,23 @@ pub struct EdgeOptions {
     pub mss: Option<u16>,
     /// The index of the only interface by which the connection may leave.
     pub link: Option<u32>,
+    pub dscp: u8,
 }
 
 impl From<u32> for EdgeOptions {
     fn from(mark: u32) -> Self {
-        Self { mark, mss: None, link: None }
+        Self { mark, mss: None, link: None, dscp: 0 }
     }
 }
 
 impl EdgeOptions {
     fn apply(self, socket: Socket) -> io::Result<Socket> {
         crate::egress::bind(&socket, self.link)?;
+        if self.dscp != 0 {
+            let is_v6 = socket.domain()? == Domain::IPV6;
+            let (level, name) = if is_v6 { (libc::SOL_IPV6, libc::IPV6_TCLASS) } else { (libc::SOL_IP, libc::IP_TOS) };
+            set_option(&socket, level, name, i32::from(self.dscp) << 2)?;
+        }
         self.mss
             .map_or(Ok(()), |mss| set_option(&socket, libc::SOL_TCP, libc::TCP_MAXSEG, i32::from(mss)))
             .map(|()| socket)

@@ -2,7 +2,7 @@
 
 use crate::process::{config::Config, identity};
 use arctic_core::model::{Findings, with_causes};
-use arctic_host::kernel::{Kernel, KernelError};
+use arctic_host::kernel::{Intercept, Kernel, KernelError};
 use arctic_reconcile::{Status, install_guards, stored_ruleset};
 use arctic_store::{Exclusions, GuardFile, Guards, Store};
 use std::path::Path;
@@ -55,7 +55,7 @@ pub async fn install_stored_guards(kernel: &dyn Kernel, config: &Config) -> Resu
         return Ok(InstalledGuards { routes: 0, warnings });
     };
     install_guards(kernel, &ruleset, &exclusions.server_ports | &[config.api_bind.port()].into()).await?;
-    Ok(InstalledGuards { routes: ruleset.guards.len(), warnings })
+    Ok(InstalledGuards { routes: ruleset.guards.len() + ruleset.holds.len(), warnings })
 }
 
 /// Reads the guards from the database without changing it. Returns `None` if the host is in no cluster.
@@ -70,16 +70,19 @@ fn guards_in_database(data_dir: &Path) -> Result<Option<Guards>, String> {
 /// Saves the exclusions (the traffic that the guards let pass) whenever they change, for use at the next boot. Never returns.
 pub(super) async fn keep_exclusions(kernel: &dyn Kernel, file: &GuardFile, mut status: watch::Receiver<Status>) {
     let mut saved = None;
-    let mut server_ports = file.load_exclusions().ok().flatten().unwrap_or_default().server_ports;
+    let stored = file.load_exclusions().ok().flatten().unwrap_or_default();
+    let (mut has_holds, mut server_ports) = (!stored.holds().is_empty(), stored.server_ports);
     loop {
         let ruleset = status.borrow_and_update().ruleset.clone();
         // The status has no guards before the first pass, and a host without guards needs no exclusions.
-        if !ruleset.guards.is_empty() {
+        let has_rules = ruleset.intercept != Intercept::default();
+        if ruleset.has_lock() || has_holds && has_rules {
             // After an error, the last known ports stay. The reconciler reads the same ports and reports the error.
             server_ports = kernel.read_server_ports().await.unwrap_or(server_ports);
             let exclusions = Exclusions::of(&ruleset, server_ports.clone());
             if saved.as_ref() != Some(&exclusions) && file.save_exclusions(&exclusions) {
                 saved = Some(exclusions);
+                has_holds = !ruleset.holds.is_empty();
             }
         }
         if status.changed().await.is_err() {

@@ -131,8 +131,9 @@ impl Applier {
         let (paths, path_states) = watch::channel(Paths::new());
         let cut_off = watch::Sender::default();
         let entitlement = self.local.entitlement_watch();
+        let saved_holds = self.guards.load_exclusions().ok().flatten().unwrap_or_default().holds();
         let source = StoreSource::new(self.store.clone(), member, entitlement, resolved, path_states)
-            .with_guards(self.local.identity().map_or_else(|| self.guards.read(), |_| None))
+            .with_guards(self.local.identity().map_or_else(|| self.guards.read(), |_| None), saved_holds)
             .with_cut_off(cut_off.subscribe())
             .with_capture(self.capture.clone());
         let (tunnel, tunnel_state) = watch::channel(TunnelState::Off);

@@ -4,12 +4,14 @@
 pub(crate) mod applied;
 pub(crate) mod boot;
 pub(crate) mod confirm;
+pub(crate) mod fallbacks;
 pub(crate) mod kernel;
 pub(crate) mod without_proxy;
 
 use super::{process::handover::Predecessors, reachability::Reachability, state::Shared, uplinks::Uplinks};
 use applied::ApplyProgress;
 use confirm::ConfirmTimer;
+use fallbacks::Fallbacks;
 use kernel::Applier;
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ pub struct Apply {
     pub applier: Arc<Applier>,
     pub progress: Arc<ApplyProgress>,
     pub confirm: Arc<ConfirmTimer>,
+    pub fallbacks: Arc<Fallbacks>,
 }
 
 impl Apply {
@@ -29,6 +32,7 @@ impl Apply {
         Self {
             applier: Applier::new(shared, reachability, predecessors),
             progress: ApplyProgress::new(shared, reachability),
+            fallbacks: Fallbacks::new(shared, reachability),
             confirm: ConfirmTimer::new(shared, reachability, uplinks),
         }
     }

@@ -46,7 +46,9 @@ fn changes(
 ) -> Result<Vec<ServiceRecord>, StoreError> {
     let mut changed = vec![];
     for record in view.service_records()?.iter().filter(|record| record.body.source_peer_id == own) {
-        let is_wanted = ruleset.tcp_lacks().is_some()
+        // A proxy that cannot hold back its SYN-ACKs would accept connections for a dead server.
+        let would_guess = !ruleset.can_log && !record.options.answer_early;
+        let is_wanted = (ruleset.tcp_lacks().is_some() || would_guess)
             && !record.options.tcp_as_packets
             && obstacle_to_packets(&record.body, ruleset, license).is_none();
 

@@ -1,10 +1,10 @@
 //! Explains what the policies do with a flow, from the copies that the peers publish (sites.md §2).
 
 use crate::Node;
-use arctic_cluster::membership::{offerers, published_policy};
+use arctic_cluster::membership::{offerers, published_policy, site_record};
 use arctic_core::{
     model::{Destination, PeerId, Policy, PolicyPeer, Refused},
-    routing::Offerers,
+    routing::{Consent, Offerers},
 };
 use arctic_store::StoreError;
 use std::{
@@ -16,6 +16,7 @@ pub struct Policies {
     members: BTreeMap<PeerId, PolicyPeer>,
     of_hosts: BTreeMap<PeerId, Policy>,
     of_cluster: Option<Policy>,
+    consents: BTreeMap<PeerId, Consent>,
     /// The IP addresses in the endpoints of each member. A member may have more addresses, which this agent cannot know.
     addresses: BTreeSet<(PeerId, IpAddr)>,
     pub offerers: Offerers,
@@ -34,16 +35,21 @@ impl Policies {
     pub fn read(node: &Node) -> Result<Self, Refused> {
         let read = node.store().read::<_, StoreError>(|v| {
             let (members, mut of_hosts) = (v.policy_peers()?, BTreeMap::new());
-            let mut addresses = BTreeSet::new();
+            let (mut addresses, mut consents) = (BTreeSet::new(), BTreeMap::new());
+            // Only its own store says which routes a host has inherited. Both ends of such a route usually agree on that.
+            let inherited = node.peer_id().map(|own| v.inherited(own)).transpose()?.unwrap_or_default();
             for host in members.keys() {
                 let endpoints = v.peer(*host)?.map(|row| row.all_endpoints()).unwrap_or_default();
                 addresses.extend(endpoints.iter().filter_map(|endpoint| Some((*host, endpoint.ip()?))));
                 of_hosts.extend(published_policy(v, *host)?.map(|policy| (*host, policy)));
+                let consent = Consent::of(*host, &site_record(v, *host)?);
+                consents.insert(*host, consent.with_inherited(*host, &v.capturing_services()?, &inherited));
             }
             Ok(Self {
                 members,
                 of_hosts,
                 addresses,
+                consents,
                 of_cluster: v.cluster_policy()?,
                 offerers: offerers(v, &v.services()?)?,
             })
@@ -77,6 +83,23 @@ impl Policies {
             ))
         };
         let policies = [(self.of_hosts.get(&target), host.name.as_str()), (self.of_cluster.as_ref(), "the cluster")];
-        policies.into_iter().filter_map(|(policy, owner)| Some(verdict(policy?, owner))).collect()
+        let mut verdicts =
+            Vec::from_iter(policies.into_iter().filter_map(|(policy, owner)| Some(verdict(policy?, owner))));
+
+        let decides = |consent: &&Consent| {
+            !self.of_hosts.contains_key(&target) && (self.of_cluster.is_none() || consent.obeys_only_root)
+        };
+        if self
+            .consents
+            .get(&target)
+            .filter(decides)
+            .is_some_and(|consent| !consent.covers(from, to, sender.targets_host))
+        {
+            verdicts.push(Err(format!(
+                "{} has not agreed to deliver it; `arctic policy allow` there widens that",
+                host.name
+            )));
+        }
+        verdicts
     }
 }

@@ -1,5 +1,6 @@
 //! Notifies systemd that the agent is ready, that it is still alive, and that it is stopping (operations.md §5).
 
+use arctic_host::env::DELIVERY_MAX;
 use sd_notify::NotifyState;
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -8,7 +9,7 @@ use std::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 const LIVEZ_REQUEST: &[u8] = b"GET /livez HTTP/1.0\r\nHost: localhost\r\n\r\n";
@@ -18,6 +19,7 @@ const STATUS_OK: &[u8] = b" 200";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a starting agent polls its own API until the API responds for the first time.
 const START_INTERVAL: Duration = Duration::from_millis(50);
+const STOP_EXTENSION: Duration = Duration::from_secs(20);
 
 /// Waits until this agent's own API, which listens on the address `bound`, has responded to a request.
 pub(crate) async fn wait_for_api(bound: SocketAddr) {
@@ -28,7 +30,7 @@ pub(crate) async fn wait_for_api(bound: SocketAddr) {
 
 /// Tells systemd that the agent is ready, and then feeds the watchdog for as long as the API responds.
 pub(crate) async fn notify_ready_and_alive(bound: SocketAddr) {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+    if !is_supervised() {
         return;
     }
     notify(NotifyState::Ready);
@@ -46,9 +48,20 @@ pub(crate) fn notify_main_pid(pid: u32) {
     notify(NotifyState::MainPid(pid));
 }
 
-/// Tells systemd, if it runs the agent, that the agent has begun to stop.
-pub fn notify_stopping() {
+/// Tells systemd, if it runs the agent, that the agent has begun to stop. It then keeps extending the unit's timeout for as long
+/// as a stop may deliver data, so that only a process that hangs is killed earlier.
+pub async fn notify_stopping() {
     notify(NotifyState::Stopping);
+    let deadline = Instant::now() + DELIVERY_MAX;
+    while is_supervised() && Instant::now() < deadline {
+        notify(NotifyState::ExtendTimeoutUsec(STOP_EXTENSION.as_micros() as u32));
+        sleep(STOP_EXTENSION / 4).await;
+    }
+}
+
+/// Returns whether systemd or Arctic's own supervisor runs this process.
+pub(crate) fn is_supervised() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
 fn notify(state: NotifyState<'_>) {

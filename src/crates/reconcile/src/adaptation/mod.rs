@@ -9,13 +9,15 @@ use super::{
     guests::{self, ClientNetwork},
     planning::Observed,
     samples::Gateway,
+    strangers,
 };
 use arctic_core::{
-    model::{CollectMap, Finding, shell_word},
+    model::{CollectMap, Finding, is_inline_service, shell_word},
     routing::is_default_route,
 };
 use arctic_host::kernel::{
-    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, MarkMask, OuterPackets, Selector, device_of,
+    Capture, Cause, ClosedUplink, Exceptions, Family, HostRouting, Kernel, KernelError, MarkMask, OuterPackets,
+    PublicUplink, Selector, device_of,
 };
 use ipnet::IpNet;
 use std::{
@@ -49,12 +51,16 @@ pub(super) struct Surroundings {
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_flowtable: bool,
+    pub public_uplinks: Vec<PublicUplink>,
+    pub closed_uplinks: Vec<ClosedUplink>,
 }
 
 /// The parts of the desired state that decide which [`Surroundings`] matter.
 #[derive(Default)]
 pub(super) struct SurroundingsQuery {
     pub has_default_routes: bool,
+    /// The networks that the host offers, if it has any service with a route.
+    offers: Option<Vec<IpNet>>,
     uplinks: Vec<String>,
     public_addresses: BTreeSet<IpAddr>,
 }
@@ -62,7 +68,9 @@ pub(super) struct SurroundingsQuery {
 impl SurroundingsQuery {
     pub(crate) fn of(desired: &Desired) -> Self {
         let (uplinks, public_addresses) = (desired.uplinks.clone(), desired.public_addresses.clone());
-        Self { has_default_routes: !desired.default_routes.is_empty(), uplinks, public_addresses }
+        let is_routing = desired.services.iter().any(|service| !is_inline_service(&service.body));
+        let offers = is_routing.then(|| desired.limits.consent.offers().to_vec());
+        Self { has_default_routes: !desired.default_routes.is_empty(), offers, uplinks, public_addresses }
     }
 }
 
@@ -73,9 +81,14 @@ impl Surroundings {
             outer_packets: kernel.read_outer_packets().await?,
             ..Self::default()
         };
-        if query.has_default_routes {
-            found.routing = kernel.read_host_routing().await?;
-            found.client_networks = guests::client_networks(&Gateway::read(kernel, MarkMask::default()).await?);
+        if let Some(offers) = &query.offers {
+            let gateway = Gateway::read(kernel, MarkMask::default()).await?;
+            found.public_uplinks = strangers::public_uplinks(&gateway, offers);
+            found.closed_uplinks = strangers::closed_uplinks(&gateway, &kernel.read_ip_forwarding().await?);
+            if query.has_default_routes {
+                found.routing = kernel.read_host_routing().await?;
+                found.client_networks = guests::client_networks(&gateway);
+            }
         }
         let rules = if query.uplinks.is_empty() { vec![] } else { kernel.read_neighbours().await?.rules };
         found.balancer_mask =

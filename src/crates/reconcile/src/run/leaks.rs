@@ -104,14 +104,16 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Runs at a stop, and returns whether the store may have a fail-closed service. If so, it first applies any pending change,
-    /// because a fail-closed route protects traffic after the stop only if its rules are already in the kernel.
+    /// Runs at a stop, and returns whether the store may have a fail-closed or a held route. If so, it first applies any pending change,
+    /// because such a route protects traffic after the stop only if its rules are already in the kernel.
     pub(super) async fn apply_last_guards(&mut self) -> bool {
-        let fails_closed =
-            |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
-        let may_have_guards = self.source.desired().map_or(true, fails_closed);
+        let is_guarded = |desired: Desired| {
+            let may_hold = desired.has_narrow_routes() || !desired.saved_holds.is_empty();
+            may_hold || desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s))
+        };
+        let may_have_guards = self.source.desired().map_or(true, is_guarded);
         let owns_rules = self.firewall.applied().is_some() && !self.settings.hands_over.is_cancelled();
-        if may_have_guards && owns_rules && !self.is_settled() {
+        if may_have_guards && owns_rules && (!self.is_settled() || self.has_new_plain_routes().await) {
             self.repairing_pass(Ok(None), Rewrite::Always).await;
         }
         may_have_guards
@@ -134,7 +136,7 @@ impl<S: Source> Reconcile<S> {
 
     /// Repairs the routing lock, and updates the source addresses and MTUs copied from plain routing. Returns false on error.
     pub(super) async fn hold_routing_lock(&mut self) -> bool {
-        let is_needed = |ruleset: &&Ruleset| !ruleset.guards.is_empty() || ruleset.tunnel.is_some();
+        let is_needed = |ruleset: &&Ruleset| ruleset.has_lock() || ruleset.tunnel.is_some();
         let Some(ruleset) = self.firewall.applied().filter(is_needed).cloned() else { return true };
         let held = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
         if held == Ok(true) {

@@ -31,7 +31,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{Clock, TunnelState},
-    kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, MarkMask, TcpEntry},
+    kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, MarkMask, Ruleset, TcpEntry},
 };
 use arctic_store::Store;
 use ipnet::IpNet;
@@ -122,6 +122,8 @@ pub struct Reconcile<S> {
     engines: watch::Receiver<EngineState>,
     /// What the last pass has read.
     observed: Observed,
+    /// Shows whether the kernel's routes have changed since `Observed::plain_routes` was read.
+    route_changes: Option<watch::Receiver<()>>,
     /// A change of the desired state for which no pass has been scheduled yet.
     unnoted: Option<Change>,
     guests: Guests,
@@ -220,6 +222,7 @@ impl<S: Source> Reconcile<S> {
             addresses: BTreeSet::new(),
             engines: watch::Sender::default().subscribe(),
             observed: Observed { mask: settings.mask, ..Observed::default() },
+            route_changes: None,
             unnoted: None,
             guests: Guests::new(None),
             liveness: Liveness::new(),
@@ -520,7 +523,7 @@ impl<S: Source> Reconcile<S> {
             self.liveness.renew_now(&*self.kernel).await;
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
-        let is_guarded = self.firewall.applied().map_or(may_have_guards, |ruleset| !ruleset.guards.is_empty());
+        let is_guarded = self.firewall.applied().map_or(may_have_guards, Ruleset::has_lock);
         let released = self.release_tunnel_flows().await;
         self.liveness.set_needed(false);
         if !self.settings.clear_on_stop {
@@ -528,7 +531,9 @@ impl<S: Source> Reconcile<S> {
         } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await.and(released) {
             self.reports.firewall.failure(&e.to_string());
         } else if is_guarded {
-            self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");
+            self.reports.firewall.info(
+                "stopped; fail-closed services drop their traffic until the agent runs again, and so do held routes",
+            );
         } else {
             self.reports.firewall.info("stopped; the kernel state was removed");
         }

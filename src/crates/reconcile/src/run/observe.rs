@@ -6,7 +6,7 @@ use crate::{
     adaptation::{Surroundings, SurroundingsQuery, read_ways_out},
     capture::Situation,
     features::Needs,
-    tcp_entry,
+    read_plain_routes, tcp_entry,
 };
 use arctic_core::{model::DeliveryMode, routing::SiteMap};
 use arctic_host::{env::TunnelState, kernel::KernelError};
@@ -14,7 +14,7 @@ use arctic_store::StoreError;
 
 impl<S: Source> Reconcile<S> {
     /// Reads the desired state and the site map. The map stays empty unless a policy, a restricted member, kept client addresses
-    /// or the delivery mode needs it, so that hosts which do not use it run no pass when an address changes.
+    /// or a delivery needs it, so that hosts which do not use it run no pass when an address changes.
     pub(super) fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
         let desired = self.source.desired()?;
         let keeping = self.source.keeps_addresses_in()?;
@@ -29,7 +29,8 @@ impl<S: Source> Reconcile<S> {
             || keeping.is_some()
             || desired.limits != Default::default()
             || desired.peers.keys().any(|peer| peer.is_restricted());
-        if !needs_other_sites && !self.must_ask_firewall() {
+        let is_target = desired.services.iter().any(|service| !desired.is_source_of(service));
+        if !needs_other_sites && !is_target && !self.must_ask_firewall() {
             return Ok((desired, SiteMap::default()));
         }
         let mut sites = if needs_other_sites { self.source.sites()? } else { SiteMap::default() };
@@ -73,7 +74,7 @@ impl<S: Source> Reconcile<S> {
     pub(super) async fn observe_host(&mut self, desired: Desired, sites: SiteMap) -> Result<(), KernelError> {
         let kernel = &*self.kernel.clone();
         let query = SurroundingsQuery::of(&desired);
-        let before = self.observed.desired.clone();
+        let (before, host_before) = (self.observed.desired.clone(), self.observed.host.clone());
 
         match self.following_targets(Surroundings::read(kernel, &query)).await {
             Ok(found) => self.observed.surroundings = found,
@@ -86,10 +87,31 @@ impl<S: Source> Reconcile<S> {
         let neighbours = neighbours.map(|found| self.observed.neighbours = found);
         let host = self.following_targets(kernel.read_host()).await.map(|found| self.observed.host = found);
 
+        let has_new_addresses = self.observed.host != host_before;
+        self.route_changes.take_if(|_| has_new_addresses || !desired.has_narrow_routes());
+        let routes = if desired.has_narrow_routes() { self.read_plain_routes().await.map(drop) } else { Ok(()) };
+
         let has_new_targets = self.observed.desired != before;
         self.observed.desired = if has_new_targets { desired.with_targets_of(&self.observed.desired) } else { desired };
         self.observed.sites = sites;
-        neighbours.and(host)
+        neighbours.and(host).and(routes)
+    }
+
+    /// Reads the kernel's routes if they have changed, and returns whether that matters.
+    async fn read_plain_routes(&mut self) -> Result<bool, KernelError> {
+        if self.route_changes.as_ref().is_some_and(|changes| !changes.has_changed().unwrap_or(false)) {
+            return Ok(false);
+        }
+
+        let (kernel, changes) = (self.kernel.clone(), self.kernel.route_changes());
+        let found = self.following_targets(read_plain_routes(&*kernel)).await?;
+        self.route_changes = Some(changes);
+        Ok(std::mem::replace(&mut self.observed.plain_routes, found) != self.observed.plain_routes)
+    }
+
+    /// The caller must run a pass if this returns true.
+    pub(super) async fn has_new_plain_routes(&mut self) -> bool {
+        self.observed.desired.has_narrow_routes() && self.read_plain_routes().await.unwrap_or(false)
     }
 
     fn observe_engines(&mut self) {
@@ -147,7 +169,7 @@ impl<S: Source> Reconcile<S> {
         let kernel = self.kernel.clone();
         let query = SurroundingsQuery::of(&self.observed.desired);
         let surroundings = self.following_targets(Surroundings::read(&*kernel, &query)).await;
-        if surroundings.is_ok_and(|found| found != self.observed.surroundings) {
+        if surroundings.is_ok_and(|found| found != self.observed.surroundings) || self.has_new_plain_routes().await {
             return false;
         }
         let fits = self.firewall.fits(&*self.kernel).await;

@@ -150,6 +150,7 @@ impl ViewContext<'_> {
             class: text(service.options.class),
             fail_open: service.options.fail_open.then_some(true),
             tcp_as_packets: service.options.tcp_as_packets.then_some(true),
+            answer_early: service.options.answer_early.then_some(true),
             direct: None,
             routes: None,
         }

@@ -455,6 +455,8 @@ pub struct ServiceFields {
     pub fail_open: switches::FailOpen,
     #[command(flatten)]
     pub tcp_as_packets: switches::TcpAsPackets,
+    #[command(flatten)]
+    pub answer_early: switches::AnswerEarly,
 }
 
 #[derive(Args, Clone)]

@@ -56,6 +56,8 @@ pub struct RoutesAddArgs {
     pub yields: switches::Yields,
     #[command(flatten)]
     pub fail_open: switches::FailOpen,
+    #[command(flatten)]
+    pub answer_early: switches::AnswerEarly,
     /// With --via, use or create a service that carries TCP as packets, as a plain tunnel does, instead of through the proxy
     #[arg(long, requires = "via", conflicts_with = "service")]
     pub tcp_as_packets: bool,

@@ -55,6 +55,8 @@ pub struct SitesUpdateArgs {
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
     #[command(flatten)]
+    pub fail_open: super::switches::OffersFailOpen,
+    #[command(flatten)]
     pub keep_addresses: super::KeepAddresses,
     /// Transport for the TCP connections to other sites: tcp, kcp or auto
     #[arg(long, value_name = "TRANSPORT")]
@@ -70,6 +72,8 @@ pub struct SitesUpdateArgs {
     pub inline: super::Inline,
     #[command(flatten)]
     pub short_cut: super::ShortCut,
+    #[command(flatten)]
+    pub managed: super::switches::Managed,
 }
 
 #[derive(Args, Clone)]

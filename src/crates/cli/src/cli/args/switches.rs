@@ -71,7 +71,26 @@ switch!(
     FailOpen,
     fail_open,
     no_fail_open,
-    "Let the service's routes for everything leave new connections to plain routing while no target responds"
+    "Let private destinations take the default route while Arctic does not carry them, and let routes for everything leave new \
+     connections to plain routing while no target responds"
+);
+switch!(
+    OffersFailOpen,
+    fail_open,
+    no_fail_open,
+    "Let the traffic for accepted offers take the default route, in clear, while Arctic does not carry it"
+);
+switch!(
+    AnswerEarly,
+    answer_early,
+    no_answer_early,
+    "Open a client's connection before the server has accepted it; this saves a round trip, but data for a dead server is lost"
+);
+switch!(
+    Managed,
+    managed,
+    no_managed,
+    "Let the cluster's administrators change this inline server, which otherwise obeys only its own root"
 );
 switch!(
     TcpAsPackets,

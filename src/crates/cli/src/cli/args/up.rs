@@ -25,7 +25,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "INTERFACE", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
     #[arg(conflicts_with = "host_to_host")]
     pub inline: Option<Vec<String>>,
-    /// Like --inline, but through a tunnel, which can fail closed and which programs and firewalls notice
+    /// Like --inline, but through a tunnel, which fails closed and which programs and firewalls notice
     #[arg(long, value_name = "INTERFACE", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
     pub host_to_host: Option<Vec<String>>,
     /// Networks at this site to offer to the other hosts, separated by commas; they replace earlier offers
@@ -46,7 +46,11 @@ pub struct UpArgs {
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
     #[command(flatten)]
+    pub fail_open: super::switches::OffersFailOpen,
+    #[command(flatten)]
     pub keep_addresses: super::KeepAddresses,
+    #[command(flatten)]
+    pub managed: super::switches::Managed,
 }
 
 impl UpArgs {
@@ -63,6 +67,7 @@ impl UpArgs {
         values.contains(&true)
             || self.server_flag().is_some()
             || lists != [0; 3]
-            || self.fail_closed.given().or(self.keep_addresses.given()).is_some()
+            || [self.fail_closed.given(), self.fail_open.given(), self.keep_addresses.given(), self.managed.given()]
+                != [None; 4]
     }
 }

@@ -213,10 +213,10 @@ mod tests {
 
     #[test]
     fn advice_is_no_problem() {
-        let advice = model::Check::from(Finding::new("policy.open", "this host has no policy", "Add one."));
+        let advice = model::Check::from(Finding::new("route.paused", "this host is paused", "Add one."));
         let screen = screen(&[advice.into()]);
         assert!(
-            screen.starts_with("No problems found.\n\nADVICE  policy.open") && !screen.contains("WARN"),
+            screen.starts_with("No problems found.\n\nADVICE  route.paused") && !screen.contains("WARN"),
             "{screen}"
         );
     }

@@ -209,7 +209,9 @@ async fn print(session: &CliSession, path: &str, policy: Received<Policy>) -> Re
         let none = match path {
             CLUSTER_PATH => "The cluster has no policy. Set one with: arctic policy set --cluster FILE",
             _ if has_other => "This host has no policy of its own.",
-            _ => "This host has no policy, so it delivers everywhere. Start one with: arctic policy allow --to NETWORK",
+            _ => {
+                "This host has no policy, so its offers and its role decide what it delivers. Start one with: arctic policy allow --to NETWORK"
+            }
         };
         return session.print_list(&RULE, vec![], none);
     }

@@ -39,7 +39,7 @@ pub(crate) const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
 ]);
 
 const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic, \
-     R = realtime, B = background, O = fail-open, P = TCP as packets";
+     R = realtime, B = background, O = fail-open, P = TCP as packets, E = answers early";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Received<Service>, _: &'static str, _: &View) -> String {
@@ -63,6 +63,7 @@ fn flags(service: &Service) -> String {
         (service.fail_closed, 'C'),
         (service.fail_open == Some(true), 'O'),
         (service.tcp_as_packets == Some(true), 'P'),
+        (service.answer_early == Some(true), 'E'),
         (service.automatic == Some(true), 'A'),
         (service.class.as_deref() == Some("realtime"), 'R'),
         (service.class.as_deref() == Some("background"), 'B'),
@@ -217,6 +218,7 @@ pub(crate) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliEr
         class: args.class.given(),
         fail_open: args.fail_open.given(),
         tcp_as_packets: args.tcp_as_packets.given(),
+        answer_early: args.answer_early.given(),
     })
 }
 

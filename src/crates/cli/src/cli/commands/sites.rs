@@ -28,6 +28,8 @@ pub(crate) async fn run(globals: &Globals, command: &SitesCommand) -> Result<(),
     if let SitesCommand::Update(args) = command {
         options = given_options(json!({
             "fail_closed": args.fail_closed.given(),
+            "fail_open": args.fail_open.given(),
+            "managed": args.managed.given(),
             "keep_addresses": args.keep_addresses.given(),
             "transport_type": args.transport,
             "bandwidth_limit_mbps": args.bandwidth_limit,
@@ -208,6 +210,8 @@ pub(super) fn describe(site: &Site) -> String {
     let limit = site.bandwidth_limit_mbps;
     lines.extend((limit > 0).then(|| ("Bandwidth limit", format!("{limit} Mbit/s for each site"))));
     lines.extend(site.class.clone().map(|class| ("Class", class)));
+    lines.extend(site.fail_open.map(|is_on| ("Fails open", yes_or_no(is_on))));
+    lines.extend(site.managed.map(|is_on| ("Managed", yes_or_no(is_on))));
     lines.extend(site.avoid_metered.then(|| ("Avoids metered", yes_or_no(true))));
     lines.extend(site.granted.as_ref().map(|networks| ("May offer", listed(networks))));
     output::labelled(lines)

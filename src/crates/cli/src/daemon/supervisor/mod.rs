@@ -31,7 +31,7 @@ const RELOAD_SOCKET: &str = "/var/run/arctic/reload";
 const RELOADED: &str = "reloaded";
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(30);
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = arctic_host::env::DELIVERY_MAX.saturating_add(Duration::from_secs(20));
 
 struct Supervisor {
     /// The path is taken at the start, because an upgrade replaces the file.

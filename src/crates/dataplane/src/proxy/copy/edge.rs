@@ -31,6 +31,8 @@ pub(super) trait Edge {
     /// Delays TCP keepalive probes to a client or server that has half-closed its connection, until the connection has
     /// been idle for `HALF_CLOSED_KEEPALIVE`.
     fn postpone_keepalive(&self);
+    /// Stops acknowledging data. What has arrived can still be read.
+    fn refuse_data(&self);
 }
 
 // Setting an option fails only on a connection that has failed, and the next read or write reports that.
@@ -75,6 +77,10 @@ impl Edge for TcpStream {
 
     fn round_trip(&self) -> Option<Duration> {
         sockets::shortest_round_trip(self).ok().flatten()
+    }
+
+    fn refuse_data(&self) {
+        let _ = sockets::refuse_data(self);
     }
 
     fn set_window(&self, bytes: usize) {

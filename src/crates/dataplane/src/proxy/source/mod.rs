@@ -11,6 +11,7 @@ use super::{
     cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
+    dscps::Dscps,
     flow_span,
     hedge::{NotOpened, refused},
     moves::Moves,
@@ -78,6 +79,7 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
+    pub dscps: Dscps,
     pub marks: Mutex<MarkReader>,
     pub targets: Targets,
     pub outages: Outages,
@@ -109,6 +111,8 @@ pub(super) enum Ahead {
     Opened(Box<Opened>),
     /// The stream could not be opened, so the client's connection must be refused.
     Refused,
+    /// The target peer wants the connection as packets.
+    Declined,
     /// The target peer has no way to the destination's host.
     Unreachable,
     /// The target peer or the destination did not respond, so the client gets no response either.
@@ -277,6 +281,7 @@ impl Source {
         };
         match opened {
             Ok(opened) => Ahead::Opened(Box::new(opened)),
+            Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Declined), .. }) => Ahead::Declined,
             Err(not_opened) => {
                 let ahead = match &not_opened {
                     NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::Unreachable), .. } => Ahead::Unreachable,
@@ -331,7 +336,7 @@ impl Source {
 
     fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
         let source = SocketAddr::new(self.shown_address(source, dest), source.port());
-        let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
+        let header = StreamHeader { source, dest, ..StreamHeader::echo(service) };
         Opening::new(
             header,
             self.shaper.limiters(service).quota_to_target(),
@@ -354,12 +359,19 @@ impl Source {
         let started = Instant::now();
         self.counters.service(service).attempted.fetch_add(1, Relaxed);
         let mut opening = self.opening(service, source, dest);
+        let dscp = self.dscps.take((source, dest), started);
         loop {
             let forwarding = self.forwarding.borrow().clone();
             let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
             let target = known.target;
             opening.header.transparent = known.transparent;
             opening.header.limited = known.limit_mbps > 0;
+            let are_current = !known.targets().any(|target| forwarding.earlier_peers.contains(&target));
+            opening.header.dscp = if are_current { dscp } else { 0 };
+            // Only a client that has no SYN-ACK yet can still be carried as packets. A test connection has none.
+            let is_held_back = client.is_none() && divert == Divert::Yes;
+            opening.header.may_decline =
+                are_current && is_held_back && forwarding.carries_tcp_packets && !known.transparent;
             let via = self.choose(&forwarding, known, &opening.header)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let can_move = !known.other_targets.is_empty();

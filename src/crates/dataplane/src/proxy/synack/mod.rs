@@ -1,14 +1,14 @@
 //! Decides when the client of a captured connection gets its SYN-ACK.
 //!
 //! The kernel generates a SYN-ACK on the destination's behalf before the destination has been contacted. An nftables
-//! rule diverts that SYN-ACK to the engine (`arctic_linux::synack`), which releases most of them immediately, so that
-//! a request takes only one RTT. If the connection is likely to fail, the target peer connects first, and the client
-//! sees the destination's real response, as with plain routing. This applies to a port that was closed last time, and
-//! to a new IPv6 destination, because dual-stack clients choose the address family by this response (RFC 8305). A
-//! stream opened like this waits for its client, so the destination sees only one connection.
+//! rule diverts that SYN-ACK to the engine (`arctic_linux::synack`). The target peer then connects, and the client sees the
+//! destination's real response, as with plain routing. The stream waits for its client, so the destination sees only one
+//! connection.
 //!
-//! After a destination has accepted several connections in a row, the engine enables a fast path: for a short time the
-//! kernel sends its SYN-ACKs directly, so clients do not wait for the engine.
+//! A service that answers early releases most SYN-ACKs at once, so that a request takes only one RTT. The target peer still
+//! connects first for a port that was closed last time, and for a new IPv6 destination, because dual-stack clients choose the
+//! address family by this response (RFC 8305). After a destination of such a service has accepted several connections in a row,
+//! the engine enables a fast path: for a short time the kernel sends its SYN-ACKs directly.
 //!
 //! Two kinds of SYN-ACK are never released, so that the client retransmits its SYN: those for a target peer that is
 //! down (`reachability`), and those whose connection the kernel has forgotten (`freshness`).
@@ -21,7 +21,7 @@ mod shares;
 mod unfinished;
 
 use super::{
-    destinations::{CLIENT_WITHIN, Destinations},
+    destinations::Destinations,
     source::{Ahead, Opened, Source},
 };
 use crate::{
@@ -37,7 +37,7 @@ use arctic_host::{
 use arctic_linux::{
     reinject::Reinjector,
     sockets,
-    synack::{Received, SynAck, SynAckQueue, other_listener},
+    synack::{Passed, Received, SynAck, SynAckQueue, other_listener},
 };
 use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
 use shares::{Share, Shares};
@@ -59,8 +59,8 @@ use tokio::{
 /// The client and destination address of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// How long a stream that is already open waits for its client to retransmit the SYN, after the held SYN-ACK became too
-/// old to send. The client retransmits twice in this time.
+/// How long a stream that is already open waits for its client, whose SYN-ACK may have been lost or too old to send. The client
+/// retransmits its SYN twice in this time.
 const SYN_RETRANSMIT_WAIT: Duration = Duration::from_secs(4);
 /// The number of SYNs that are reinjected before their SYN-ACKs are read and other tasks run.
 const REINJECT_BATCH: usize = 16;
@@ -85,8 +85,8 @@ pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<SynAckQueue> 
             ),
         };
             let cause = format!(
-                "the agent cannot hold back SYN-ACKs, so a client's connect succeeds even if the destination \
-                 port is closed or the target peer is down: {why}"
+                "the agent cannot hold back SYN-ACKs, so TCP travels as packets where it can, and is otherwise \
+                 answered early: {why}"
             );
             Finding::new("answers.unheard", cause, fix)
         });
@@ -269,7 +269,14 @@ impl SynAckGate {
             let polled_at = Instant::now();
             match queue.try_receive()? {
                 Received::Answers(received) => {
-                    for answer in received {
+                    for passed in received {
+                        let answer = match passed {
+                            Passed::Answer(answer) => answer,
+                            Passed::Dscp { client, dest, dscp } => {
+                                self.source.dscps.note((client, dest), dscp, Instant::now());
+                                continue;
+                            }
+                        };
                         if let Some(made_at) = freshness.admit(&answer, Instant::now()) {
                             self.decide(queue, mask.number(answer.mark), answer, made_at);
                         } else if let Err(e) = reinjector.allow_another(&answer) {
@@ -301,14 +308,15 @@ impl SynAckGate {
         // While the SYN-ACK is held back, the handshake does not wait for the host's firewall.
         let handshake = Handshake { client, dest: answer.dest };
         self.handshakes().forget(handshake);
-        let is_in_doubt = self.source.reachability.is_in_doubt(mark);
+        let answers_early = self.source.forwarding.borrow().answers_early.contains(&mark);
+        let may_guess = answers_early && !self.source.reachability.is_in_doubt(mark);
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
             // Drop the SYN-ACK while the host has no room for the flow. The burst may have passed when the client retransmits its
             // SYN.
             None if self.source.copier.admission.should_wait((None, client)) => return,
-            None => !is_in_doubt && destinations.may_send_synack_early(mark, client, answer.dest, now),
+            None => may_guess && destinations.may_send_synack_early(mark, client, answer.dest, now),
         };
         if !may_release {
             let Some(share) = self.shares.take(client, self.syns.is_proven(client), answer.dest.ip()) else {
@@ -316,7 +324,7 @@ impl SynAckGate {
                 return self.source.counters.refuse(Refusal::Busy, detail);
             };
             self.lifecycle.spawn_flow(self.clone().connect_first(queue.clone(), answer, mark, made_at, share));
-        } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
+        } else if may_guess && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
             self.handshakes().begin(handshake, now);
             log_failure(queue.vouch(&answer), &answer);
         } else {
@@ -342,13 +350,17 @@ impl SynAckGate {
                 if let Some(answer) = &good {
                     self.release(&queue, answer, Instant::now());
                 }
-                if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()
+                if timeout(SYN_RETRANSMIT_WAIT, free).await.is_err()
                     && let Some(opened) = self.waiting.take(answer.client, answer.dest)
                 {
                     self.source.release(*opened);
                 }
             }
             Ahead::Unanswered => drop(self.waiting.take(answer.client, answer.dest)),
+            Ahead::Declined => {
+                self.waiting.take(answer.client, answer.dest);
+                log_failure(queue.decline(&answer), &answer);
+            }
             Ahead::Unreachable => {
                 self.waiting.take(answer.client, answer.dest);
                 log_failure(queue.deny_as_unreachable(&answer), &answer);

@@ -5,6 +5,8 @@ use crate::permits::{Permit, Permits};
 use std::{net::IpAddr, sync::Arc};
 
 const PER_CLIENT: usize = 256;
+/// The streams of a client that has completed a handshake before. They cover all connections that it opens within one RTT.
+const PER_PROVEN_CLIENT: usize = 4096;
 /// The extra streams for each server that a client gets after it has used up `PER_CLIENT`. A scan whose streams all wait for
 /// dead hosts can then still find live ones.
 const PER_SERVER: usize = 2;
@@ -27,7 +29,7 @@ pub(super) enum Share {
 impl Default for Shares {
     fn default() -> Self {
         Self {
-            proven: Permits::new(PER_CLIENT, usize::MAX),
+            proven: Permits::new(PER_PROVEN_CLIENT, usize::MAX),
             unproven: Permits::new(PER_CLIENT, UNPROVEN_MAX),
             beyond: Permits::new(PER_SERVER, BEYOND_SHARES_MAX),
         }

@@ -12,7 +12,7 @@
 
 use super::{
     Ruleset,
-    draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
+    draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
     gauges::Place,
     marks::{IS_NOT_TCP, IS_TCP},
     priority,
@@ -69,8 +69,12 @@ pub fn probe_aliases(family: Family) -> [IpAddr; 3] {
 
 impl Ruleset {
     pub(super) fn write_delivery(&self, table: &mut Draft) {
-        let arrived = rules![self.remove_exempt_mark(), self.dispatch_deliveries()];
+        let arrived = rules![self.remove_exempt_mark().filter(|_| self.locks_senders()), self.dispatch_deliveries()];
         table.base("first_input", ChainKind::Filter, Hook::Input, priority::FIRST, arrived);
+
+        let of_alias = |family| goto([Match::Family(family), Match::OpenedFrom(alias_network(family))], "to_alias");
+        table.chain("replies", rules![in_both_families(of_alias)]);
+        table.chain("to_alias", self.replies_to_aliases());
 
         let Some((support, leaves)) = self.delivery.zip(self.leaves_tunnel()) else { return };
         let dispatch = |chain| rules![goto([leaves.clone()], chain)];
@@ -88,7 +92,12 @@ impl Ruleset {
             );
         }
         table.chain(DELIVERY_CHAIN, self.delivered(support));
-        table.chain("rejected", rules![in_both_families(return_rejection)]);
+        let probes =
+            in_both_families(|family| probe_aliases(family).map(|alias| go_back([Match::Source(alias.into())], "")));
+        table.chain(
+            "delivered_untracked",
+            rules![probes, accept([], "deliver a segment that the firewall does not track")],
+        );
     }
 
     fn shows_clients(&self) -> bool {
@@ -103,8 +112,20 @@ impl Ruleset {
         self.delivery.and(self.leaves_tunnel()).map(|probe| accept([probe], "do not capture the probes of the agent"))
     }
 
-    pub(super) fn return_rejections(&self) -> Option<Rule> {
-        self.shows_clients().then(|| jump([Match::Reply], "rejected"))
+    pub(super) fn dispatch_local_replies(&self) -> Option<Rule> {
+        (self.is_target && self.tunnel.is_some()).then(|| jump([Match::Reply], "replies"))
+    }
+
+    /// Returns the rules for what this host sends in reply to an alias.
+    fn replies_to_aliases(&self) -> Vec<Rule> {
+        let to_proxy = |family| {
+            rule(
+                [Match::Dest(shared_alias(family).into()), IS_TCP],
+                [self.accept_with_mark(self.mask.established())],
+                "return a server's segment to the proxy, which has connected from this alias",
+            )
+        };
+        rules![in_both_families(to_proxy), self.shows_clients().then(|| in_both_families(return_rejection))]
     }
 
     /// Returns the rules that lead a probe back to the device if its connection continues through another service.
@@ -181,7 +202,16 @@ impl Ruleset {
         rules![
             self.count(Place::Delivered, &[]),
             pass(IS_NOT_TCP),
-            self.has_tcp_packets().then(|| pass(Match::Label(Label::Packets))),
+            self.has_tcp_packets().then(|| {
+                let invalid = |family| {
+                    accept([Match::Invalid, Match::SourceOutside(alias_network(family))], "deliver a reply to IPVS")
+                };
+                rules![
+                    pass(Match::Label(Label::Packets)),
+                    jump([Match::Untracked], "delivered_untracked"),
+                    in_both_families(invalid)
+                ]
+            }),
             support.can_log.then_some(report),
             discard([], "end the probe"),
         ]

@@ -2,7 +2,7 @@
 
 use super::{
     PeerSocket, Ruleset,
-    draft::{accept, rules},
+    draft::{accept, goto, rules},
     marks::IS_TCP,
 };
 use crate::kernel::{Family, Match, Rule};
@@ -80,21 +80,49 @@ pub(super) fn first_seen_from_below(port: u16) -> Vec<Match> {
     vec![IS_TCP, Match::FirstSeen, Match::NotOpening, Match::SourcePortBelow(port), Match::DestPortFrom(port)]
 }
 
-/// Returns the rules for the segments of connections that Arctic does not carry.
-///
-/// Conntrack first sees a connection in midstream after `conntrack -F` or a gateway's failover, or with asymmetric routing. Only
-/// the ports then show whether a segment is a reply. If it is none, the routes apply, and the listener resets the connection.
-pub(super) fn plain_tcp() -> Vec<Rule> {
-    let from_server = "do not capture midstream segments whose ports suggest a reply from a server";
-    rules![
-        accept(
-            [Match::Established, Match::NotOpening],
-            "do not capture an established connection that began without being captured",
-        ),
-        accept([Match::Reply], PLAIN_REPLIES),
-        accept([Match::Untracked], "do not capture packets that are exempt from connection tracking"),
-        accept([Match::Answering], "do not capture a SYN-ACK whose SYN took another path"),
-        accept(first_seen_from_below(FIRST_EPHEMERAL_PORT), from_server),
-        accept([first_seen_from_below(FIRST_USER_PORT), vec![NOT_TO_NFS]].concat(), from_server),
-    ]
+impl Ruleset {
+    /// Returns the rules for the segments of connections that Arctic does not carry.
+    ///
+    /// Conntrack first sees a connection in midstream after `conntrack -F` or a gateway's failover, or with asymmetric routing. Only
+    /// the ports then show whether a segment is a reply. If it is none, the routes apply, and the listener resets the connection.
+    pub(super) fn plain_tcp(&self) -> Vec<Rule> {
+        let from_server = "do not capture midstream segments whose ports suggest a reply from a server";
+        rules![
+            accept(
+                [Match::Established, Match::NotOpening],
+                "do not capture an established connection that began without being captured",
+            ),
+            accept([Match::Reply], PLAIN_REPLIES),
+            self.plain_untracked(),
+            accept([Match::Answering], "do not capture a SYN-ACK whose SYN took another path"),
+            accept(first_seen_from_below(FIRST_EPHEMERAL_PORT), from_server),
+            accept([first_seen_from_below(FIRST_USER_PORT), vec![NOT_TO_NFS]].concat(), from_server),
+        ]
+    }
+
+    /// Untracked TCP travels as packets. Only its ports can show the replies to a connection that has come by plain routing. A target
+    /// peer does not look for those, because they may as well belong to a connection that it has delivered.
+    fn plain_untracked(&self) -> Vec<Rule> {
+        if !self.has_tcp_packets() {
+            return rules![accept(
+                [Match::Untracked],
+                "do not capture packets that are exempt from connection tracking"
+            )];
+        }
+        let from_below = |port| {
+            let ports = [
+                Match::Untracked,
+                IS_TCP,
+                Match::NotOpening,
+                Match::SourcePortBelow(port),
+                Match::DestPortFrom(port),
+                NOT_TO_NFS,
+            ];
+            accept(ports, "do not capture untracked segments whose ports suggest a reply from a server")
+        };
+        match self.is_target {
+            true => rules![goto([Match::Untracked], "exclusions")],
+            false => rules![[FIRST_EPHEMERAL_PORT, FIRST_USER_PORT].map(from_below)],
+        }
+    }
 }

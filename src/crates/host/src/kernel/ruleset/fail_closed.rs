@@ -7,7 +7,7 @@ use super::{
     Capture, Ruleset, dispatch,
     draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
     exclusions::{FIRST_EPHEMERAL_PORT, FIRST_USER_PORT, NOT_TO_NFS, PLAIN_REPLIES, first_seen_from_below},
-    marks::{from_loopback, to_loopback},
+    marks::{IS_NOT_TCP, from_loopback, to_loopback},
     priority,
     trials::ON_TRIAL,
 };
@@ -64,11 +64,14 @@ impl Ruleset {
     }
 
     pub(super) fn write_lock(&self, table: &mut Draft, shape: Shape) {
-        if self.guards.is_empty() {
+        if !self.locks_senders() {
             return;
         }
 
-        let reversed = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse));
+        let holding = self.pass_holds().filter(|_| self.has_idle_holds());
+        let holds = self.holds.iter().filter(|_| self.locks_held_senders());
+        let reversed =
+            Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).chain(holds).map(reverse));
         let senders = dispatch::conditions(table, "locked", &reversed);
         let arriving = rules![senders.iter().map(|locked| goto([locked.clone()], "locked_senders"))];
         table.base("lock_senders", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_REVERSE_PATH, arriving);
@@ -81,10 +84,12 @@ impl Ruleset {
         // An unbound socket is routed before it has a source, so the routing lock stops it even for another source's route.
         let output = rules![
             jump([Match::Unconfirmed, Match::Protocol(TCP), Match::NotOpening], "lock_revived"),
+            holding.clone().map(|holding| rules![self.doubt_own_mark(&[IS_NOT_TCP]), holding]),
             dispatch("lock_own"),
-            goto([at_dead_end()], "lock_own"),
+            (!self.guards.is_empty()).then(|| goto([at_dead_end()], "lock_own")),
         ];
-        table.base("lock_received", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
+        let received = rules![holding, dispatch("locked")];
+        table.base("lock_received", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, received);
         table.base("lock_sent", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
         let revived = self.lock_revived(table, senders);
         table.chain("lock_revived", revived);
@@ -94,10 +99,19 @@ impl Ruleset {
         table.chain("lock_verdict", self.lock_verdict());
     }
 
+    /// Returns whether packets from a locked network get the exempt mark.
+    pub(super) fn locks_senders(&self) -> bool {
+        !self.guards.is_empty() || self.locks_held_senders()
+    }
+
+    fn locks_held_senders(&self) -> bool {
+        self.has_idle_holds() || self.has_flowtable && !self.holds.is_empty()
+    }
+
     /// The host's input chains may accept any packet with one of Arctic's fwmarks, so this one must go before they see it.
     pub(super) fn remove_exempt_mark(&self) -> Option<Rule> {
         let comment = "remove the fwmark that has led a packet past the routing lock";
-        (!self.guards.is_empty()).then(|| rule([self.has_mark(exempt_mark(self))], [self.mark(0)], comment))
+        self.has_lock().then(|| rule([self.has_mark(exempt_mark(self))], [self.mark(0)], comment))
     }
 
     /// Returns the rules that give the exempt mark to packets from a locked network. Flow offloading looks up the route back to
@@ -147,6 +161,7 @@ impl Ruleset {
     fn lock_own(&self) -> Vec<Rule> {
         let own = self.mask.own();
         rules![
+            [IS_NOT_TCP, Match::Opening].map(|kind| self.doubt_own_mark(&[kind])),
             accept([self.has_mark(own)], "skip a packet of the agent"),
             // The chain `fail_closed` runs after routing, where the socket cannot be read.
             rule(
@@ -165,6 +180,7 @@ impl Ruleset {
         let has_ports = self.guards.iter().any(|guard| !guard.ports.is_any());
         let without_port = [Match::DestPortFrom(RULE_PORTS.end() + 1), Match::Protocol(ICMP), Match::Protocol(ICMP_V6)];
         let unmatched = rules![
+            (!self.holds.is_empty()).then(|| jump([], "leave_held")),
             self.exempt([at_dead_end()]),
             has_ports.then(|| without_port.map(|condition| self.exempt([condition]))),
         ];

@@ -9,12 +9,12 @@
 
 use super::{
     LOOPBACK, Ruleset, VOUCHING_PRIORITY,
-    draft::{Draft, accept, goto, in_both_families, jump, rule, rules},
+    draft::{Draft, accept, go_back, goto, in_both_families, jump, rule, rules},
     gauges::{self, Place},
     priority,
 };
 use crate::kernel::{
-    Action, Capture, ChainKind, Elements, Hook, Label, Match, Rule, Shape, alias_network,
+    Action, Capture, ChainKind, Elements, Expression, Hook, Label, Match, Rule, Shape, alias_network,
     captures::{Take, compile},
 };
 use arctic_core::wire::ip::TCP;
@@ -140,8 +140,24 @@ impl Ruleset {
         vec![Match::IcmpError, self.is_unmarked(), self.is_not_remembered()]
     }
 
-    fn is_not_remembered(&self) -> Match {
+    pub(super) fn is_not_remembered(&self) -> Match {
         if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) }
+    }
+
+    /// Returns the rule that takes the agent's fwmark from another's packet. A tunnel's outer packet inherits that mark from a
+    /// packet of the agent inside it, and a firewall may save it and restore it to all that the tunnel carries later.
+    pub(super) fn doubt_own_mark(&self, conditions: &[Match]) -> Option<Rule> {
+        let matches = [&[self.has_mark(self.mask.own())], conditions].concat();
+        (!self.lacks.contains(&Expression::Socket)).then(|| jump(matches, "own_mark"))
+    }
+
+    pub(super) fn write_own_mark(&self, table: &mut Draft) {
+        let judging = rules![
+            go_back([self.has_own_socket()], "the packet is the agent's"),
+            self.all_outer_packets().map(|outer| go_back(outer, "the packet belongs to a line")),
+            rule([], [self.mark(0)], "remove an fwmark that the packet has only inherited"),
+        ];
+        table.chain("own_mark", judging);
     }
 
     /// Returns the rules for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it. The

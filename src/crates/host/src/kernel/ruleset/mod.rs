@@ -8,10 +8,12 @@ mod draft;
 mod exclusions;
 mod fail_closed;
 mod gauges;
+mod holds;
 mod marks;
 mod outer_packets;
 pub(super) mod priority;
 mod routed;
+mod strangers;
 mod tables;
 mod tcp_arriving;
 mod tcp_output;
@@ -28,10 +30,12 @@ pub use delivery::{
 };
 pub use gauges::Gauge;
 pub use marks::REOPENED_GROUP;
+pub use strangers::{ClosedUplink, PublicUplink};
 pub use tables::RENEWING_PRIORITY;
 pub use tcp_arriving::JUDGED_FOR;
 pub(super) use tcp_arriving::TRACED_PRIORITY;
 pub use tcp_output::REINJECTED_PRIORITY;
+pub use tcp_packets::AS_PACKETS_FOR;
 pub use trials::TRIALS_GROUP;
 
 use super::{Action, Exceptions, Expression, Family, MarkMask, OuterPackets, POLICY_PLACES};
@@ -57,6 +61,8 @@ pub const ANSWERS_GROUP: u16 = 61_000;
 /// The socket priority that Arctic's TCP proxy sets on a SYN-ACK to enable the SYN-ACK fast path for its destination,
 /// so that later SYN-ACKs no longer wait for the proxy. The upper 16 bits match no queueing discipline in common use.
 pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
+/// The socket priority of a SYN with which the proxy tells the rules that its client and server must use packets.
+pub const DECLINING_PRIORITY: u32 = 0xa7ce_0000;
 /// How long a destination stays on the SYN-ACK fast path, where captured clients get their SYN-ACK without waiting for
 /// Arctic's TCP proxy. The duration is a whole number of jiffies at every kernel tick rate, so that it reads back from
 /// the kernel exactly as it was written.
@@ -76,6 +82,8 @@ pub mod sets {
     pub const VOUCHED_V6: &str = "vouched6";
     /// How the names of the sets with the results of trials begin.
     pub const TRIAL_PREFIX: &str = "trial_";
+    /// How the names of the sets with the connections that a target peer wants as packets begin.
+    pub const DECLINED_PREFIX: &str = "declined";
 
     /// Returns the name of the map from the aliases of remote clients to their real addresses.
     pub const fn clients(family: super::Family) -> &'static str {
@@ -239,6 +247,13 @@ pub struct Ruleset {
     /// that would otherwise leave by plain routing. The `mark` field of these entries is unused, because the drop rules
     /// match no fwmark.
     pub guards: Vec<Capture>,
+    /// The parts of the other routes whose traffic must not take the default route, most preferred first. Unlike guards, they
+    /// leave alone the flows that plain routing has already carried.
+    pub holds: Vec<Capture>,
+    /// The private networks that peers route to this host, and that its default route would send to its provider.
+    pub unrouted: Vec<IpNet>,
+    pub public_uplinks: Vec<PublicUplink>,
+    pub closed_uplinks: Vec<ClosedUplink>,
     /// The networks to which the host is directly attached. Traffic to one of them is captured only by a route whose
     /// destination lies within that network, or if it arrives on a service interface.
     pub own_networks: BTreeSet<IpNet>,
@@ -273,7 +288,9 @@ pub struct Ruleset {
     pub server_addresses: Vec<arctic_core::routing::ServerAddress>,
     /// Whether rules can undo NAT in a packet, and pass it to the agent.
     pub can_replay: bool,
-    /// The services of the whole cluster that carry TCP as packets.
+    /// Whether the IP tunnel can carry TCP.
+    pub carries_tcp_packets: bool,
+    /// The services of the whole cluster that carry all of their TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
@@ -299,6 +316,11 @@ impl Default for Ruleset {
             peers: BTreeSet::new(),
             captures: vec![],
             guards: vec![],
+            holds: vec![],
+            unrouted: vec![],
+            public_uplinks: vec![],
+            closed_uplinks: vec![],
+            carries_tcp_packets: false,
             own_networks: BTreeSet::new(),
             tunnel: None,
             place: *POLICY_PLACES.end(),
@@ -331,9 +353,20 @@ impl Default for Ruleset {
 }
 
 impl Ruleset {
-    /// Returns the fail-closed rules that must stay in the kernel after the agent has stopped, if there are any.
+    /// Returns whether the routing lock stops any traffic.
+    pub fn has_lock(&self) -> bool {
+        !self.guards.is_empty() || !self.holds.is_empty()
+    }
+
+    /// Returns the rules that must stay in the kernel after the agent has stopped, if any route fails closed or is held.
     pub fn guards_alone(&self) -> Option<Self> {
-        (!self.guards.is_empty()).then(|| Self {
+        self.has_lock().then(|| self.without_agent())
+    }
+
+    /// Returns the rules that work without an agent. Even without a guard or a hold, they drop the packets for aliases.
+    pub fn without_agent(&self) -> Self {
+        Self {
+            holds: self.holds.clone(),
             mask: self.mask,
             peers: self.peers.clone(),
             guards: self.guards.clone(),
@@ -345,7 +378,7 @@ impl Ruleset {
             is_v6_off: self.is_v6_off,
             has_labels: self.has_labels,
             ..Self::default()
-        })
+        }
     }
 
     /// Returns the ruleset for a kernel on which only the routing lock works. It also locks the ordinary routes, except those for

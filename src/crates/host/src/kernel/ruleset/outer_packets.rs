@@ -47,6 +47,10 @@ impl Ruleset {
         forwarded.map(|outer| [vec![also.clone()], conditions(outer)].concat())
     }
 
+    pub(super) fn all_outer_packets(&self) -> impl Iterator<Item = Vec<Match>> {
+        self.outer_packets.iter().map(conditions)
+    }
+
     fn mark_outer_packets(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
         // A narrower route keeps its traffic, because the line may be a tunnel that is meant to run through Arctic.
         let routed = self.captures.iter().filter(|capture| capture.is_narrow());

@@ -4,7 +4,7 @@
 //! routing. These chains look at the interface that routing has chosen, so they need not know what went wrong.
 
 use super::{
-    Capture, Ruleset,
+    Capture, LOOPBACK, Ruleset,
     draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
     marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, to_loopback},
     priority,
@@ -18,6 +18,7 @@ impl Ruleset {
     pub(super) fn write_forward(&self, table: &mut Draft) {
         let has_routes = !self.captures.is_empty();
         let forward = rules![
+            self.close_uplinks(table),
             (has_routes && self.has_flowtable).then(|| jump([Match::Reply], "forward_replies")),
             self.is_source().then(|| jump([self.has_any_mark()], "forward_marked")),
             self.dispatch_deliveries(),
@@ -34,9 +35,13 @@ impl Ruleset {
         let into_tunnel = if self.is_source() { Action::goto("into_tunnel") } else { Action::Accept };
         let postrouting = rules![
             self.enters_tunnel().map(|enters| rule([enters], [into_tunnel], "")),
-            (self.is_source() || !self.guards.is_empty()).then(|| jump([self.has_any_mark()], "marked")),
+            (self.is_source() || self.has_lock()).then(|| jump([self.has_any_mark()], "marked")),
             // Conntrack still addresses a server's replies to the alias after the service and its policy rules have gone.
-            in_both_families(|family| stop_leak([Match::Dest(alias_network(family)), Match::DestForwarded])),
+            in_both_families(|family| stop_leak([
+                Match::Dest(alias_network(family)),
+                Match::DestForwarded,
+                Match::NotLeavingBy(LOOPBACK.to_owned())
+            ])),
             guarded.iter().map(|guarded| goto([guarded.clone()], "fail_closed")),
         ];
 
@@ -130,7 +135,12 @@ impl Ruleset {
         rules![
             self.is_target.then(|| in_both_families(to_alias)),
             carry(IS_NOT_TCP),
-            self.has_tcp_packets().then(|| carry(AS_PACKETS)),
+            self.has_tcp_packets().then(|| {
+                rules![
+                    carry(AS_PACKETS),
+                    accept([Match::Untracked, self.has_any_mark()], "carry an untracked segment as a packet")
+                ]
+            }),
             self.rejudges().then(|| self.proxied_families().map(note_verdict)),
             self.signs_of_carrying().map(give_service_mark),
             // The policy rules of last resort lead here.

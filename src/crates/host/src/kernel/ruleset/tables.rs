@@ -39,6 +39,9 @@ impl Ruleset {
         self.write_tcp_output(&mut table, &routed, shape);
         self.write_tcp_packets(&mut table);
         self.write_other_proxy(&mut table, shape);
+        self.write_own_mark(&mut table);
+        self.write_holds(&mut table, shape);
+        self.write_unrouted(&mut table);
         self.write_postrouting(&mut table, &guarded, shape);
         self.write_guard(&mut table, shape);
         self.write_uplinks(&mut table);
@@ -51,7 +54,11 @@ impl Ruleset {
         self.write_outer_packets(&mut table, shape);
         self.write_tunnel(&mut table, shape);
         self.write_other_proxy(&mut table, shape);
+        self.write_own_mark(&mut table);
+        self.write_holds(&mut table, shape);
+        self.write_unrouted(&mut table);
         self.write_lock(&mut table, shape);
+        self.drop_held(&mut table);
         self.write_forward(&mut table);
         self.write_delivery(&mut table);
         self.write_nat(&mut table);

@@ -9,14 +9,14 @@
 //! conntrack would take it for another connection. A few later segments take the way of the SYN too.
 
 use super::{
-    Ruleset,
+    ANSWERS_GROUP, Ruleset,
     draft::{Draft, accept, discard, go_back, goto, jump, rule, rules},
-    exclusions::{plain_tcp, unless_alive},
+    exclusions::unless_alive,
     gauges::Place,
     marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, from_loopback},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Family, Hook, LOOPBACK, Match, Rule, Shape, exceptions::Routes};
+use crate::kernel::{Action, ChainKind, Family, Hook, LOOPBACK, Match, Rule, Shape};
 use std::{net::SocketAddr, time::Duration};
 
 /// How long a client's segments go straight to the proxy after one of them has passed the forward chains.
@@ -43,12 +43,13 @@ impl Ruleset {
             self.tcp_prerouting(routed),
         );
         table.chain("first_seen", self.first_seen());
+        table.chain("to_this_host", self.refuse_direct_connections());
         table.chain("adopt", self.adopt());
 
         table.chain("capture", self.capture_tcp());
-        table.chain("plain_tcp", rules![plain_tcp(), goto([], "exclusions")]);
+        table.chain("plain_tcp", rules![self.plain_tcp(), goto([], "exclusions")]);
         table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
-        let routes = self.arriving_routes(table, shape);
+        let routes = self.routes_for_segments(table, shape);
         table.chain("routes", routes);
         table.chain("routed_tcp", self.captured());
         table.chain("record_service", self.record_service());
@@ -68,7 +69,6 @@ impl Ruleset {
 
         rules![
             accept([IS_NOT_TCP], "leave packets that are not TCP to the rules of the IP tunnel"),
-            self.dispatch_packets(),
             carried,
             jump([Match::NotEstablished], "first_seen"),
             routed.iter().map(|routed| goto([routed.clone()], "capture")),
@@ -77,18 +77,25 @@ impl Ruleset {
 
     fn first_seen(&self) -> Vec<Rule> {
         let reinjects = self.is_source() && (self.tcp_device().is_some() || self.has_tcp_packets());
-        // Such a connection would be proxied to itself. Captured segments keep their destination, so they do not match.
-        let refuse = |to: SocketAddr| {
-            let address = if to.ip().is_unspecified() { Match::DestNotForwarded } else { Match::Dest(to.ip().into()) };
-            let dialled = [Match::Family(Family::of(to.ip())), address, IS_TCP, Match::DestPort(to.port())];
-            discard(dialled, "discard direct connections to the proxy listener")
-        };
-
         rules![
+            self.dispatch_from_tunnel(),
             reinjects.then(|| goto([Match::Untracked, from_loopback(), Match::DestForwarded], "to_listener")),
-            self.listeners().map(refuse),
+            jump([Match::DestNotForwarded], "to_this_host"),
             self.is_source().then(|| jump(HAS_PROXY_SOCKET, "adopt")),
         ]
+    }
+
+    /// A direct connection to the listener would be proxied to itself. Captured segments keep their destination, and do not match.
+    fn refuse_direct_connections(&self) -> Vec<Rule> {
+        let refuse = |to: SocketAddr| {
+            let address = (!to.ip().is_unspecified()).then(|| Match::Dest(to.ip().into()));
+            let dialled = [Match::Family(Family::of(to.ip()))]
+                .into_iter()
+                .chain(address)
+                .chain([IS_TCP, Match::DestPort(to.port())]);
+            discard(Vec::from_iter(dialled), "discard direct connections to the proxy listener")
+        };
+        rules![self.listeners().map(refuse)]
     }
 
     /// Returns the rules for a segment that has a transparent socket, although conntrack does not show it as carried.
@@ -109,6 +116,9 @@ impl Ruleset {
 
     fn capture_tcp(&self) -> Vec<Rule> {
         rules![
+            self.dispatch_packets(),
+            self.doubt_own_mark(&[Match::EnteredFromOutside, Match::Opening]),
+            self.pass_holds(),
             self.skip_probes(),
             // Only its socket shows a connection that has no label and whose mark was overwritten.
             jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
@@ -117,17 +127,16 @@ impl Ruleset {
         ]
     }
 
-    fn arriving_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+    fn routes_for_segments(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
         // The listener resets a connection that was carried as packets, once no route takes it.
         let reopened = "let the agent forget a connection that was carried as packets and whose ports no route takes";
         let last = rules![
             (self.has_tcp_packets() && self.can_log).then(|| Self::forget_reopened(vec![AS_PACKETS], reopened)),
             self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener")),
         ];
-        let routes = Routes { ruleset: self, last: last.clone() };
         let take = |capture: &_, family| self.take_tcp(capture, family, "routed_tcp");
 
-        rules![table.include(routes.compile("intercept_", &self.captures, &take, shape)), last]
+        self.arriving_routes(table, "intercept_", &take, last, shape)
     }
 
     /// Returns the rules for a segment to which a route has just given the fwmark of its service.
@@ -171,6 +180,8 @@ impl Ruleset {
             // It may be a late retransmission on a plain connection, which the listener would reset.
             discard([Match::Invalid], "discard invalid segments, so that they cause no reset"),
             self.keep_as_packets(),
+            self.check_need_for_packets(),
+            self.report_dscp(),
             from_clients,
             self.proxied_families().filter_map(|family| self.intercept.of(family)).map(intercept),
             // The segment has already been routed to this host, whose IPv6 stack would refuse the connection.
@@ -179,6 +190,15 @@ impl Ruleset {
                 rule([], [self.accept_with_mark(0)], "use plain routing, because the proxy does not listen")
             }),
         ]
+    }
+
+    /// The proxy learns of a connection by its SYN-ACK, which does not show the client's DSCP.
+    fn report_dscp(&self) -> Vec<Rule> {
+        let report = |family| {
+            let marked = [Match::Family(family), Match::HasDscp(family), Match::Opening];
+            rule(marked, [Action::Report { group: ANSWERS_GROUP }], "tell the proxy the DSCP of the connection")
+        };
+        rules![self.engine_answers.then(|| self.proxied_families().map(report))]
     }
 
     /// Returns the rules that copy the service's fwmark to the connection. They go bit by bit, because on older kernels a rule
@@ -219,6 +239,7 @@ impl Ruleset {
         };
 
         rules![
+            self.dispatch_packets(),
             rule(
                 HAS_PROXY_SOCKET,
                 [self.remember(), self.mark(established), to_socket],

@@ -26,6 +26,7 @@ impl Ruleset {
         table.chain("capture_output", self.capture_own_tcp());
         let routes = self.output_routes(table, shape);
         table.chain("routes_output", routes);
+        table.chain("routed_own", rules![self.check_need_for_packets(), goto([], "record_service")]);
         table.chain("carried_output", self.carried_output());
         table.chain("answers", self.answers());
     }
@@ -62,7 +63,15 @@ impl Ruleset {
     }
 
     fn capture_own_tcp(&self) -> Vec<Rule> {
-        rules![accept([self.has_own_socket()], OWN_PACKETS), jump([], "plain_tcp"), goto([], "routes_output"),]
+        rules![
+            self.note_declined(),
+            self.doubt_own_mark(&[Match::Opening]),
+            self.pass_holds(),
+            accept([self.has_own_socket()], OWN_PACKETS),
+            self.has_tcp_packets().then(|| jump([AS_PACKETS], "packets_leaving")),
+            jump([], "plain_tcp"),
+            goto([], "routes_output"),
+        ]
     }
 
     fn output_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
@@ -75,7 +84,7 @@ impl Ruleset {
         })];
         let routes = Routes { ruleset: self, last: last.clone() };
         let without_interface = self.captures.iter().filter(|capture| capture.interface.is_none());
-        let take = |capture: &_, family| self.take_tcp(capture, family, "record_service");
+        let take = |capture: &_, family| self.take_tcp(capture, family, "routed_own");
 
         rules![table.include(routes.compile("mark_", without_interface, &take, shape)), last]
     }

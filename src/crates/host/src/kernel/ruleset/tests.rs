@@ -3,7 +3,7 @@ use crate::kernel::{
     Arrival, Family, HostView, Label, MarkMask, Packet, Table, Verdict,
     testing::{
         classify::{Circumstances, Journey, follow},
-        gateways::{also_target, failing_closed, source, typical},
+        gateways::{also_target, failing_closed, holding, source, typical},
         text::nft_text,
     },
 };
@@ -86,6 +86,7 @@ fn a_bystander_passes_few_rules_however_many_routes_there_are() {
     let one_closed = rules_for_a_bystander(&failing_closed(with_routes(1)));
     assert!(one <= 16 && one_closed <= 30, "{one} rules, and {one_closed} if the route fails closed");
     for count in [40, 1000] {
+        assert_eq!(rules_for_a_bystander(&holding(with_routes(count))), one);
         assert_eq!(rules_for_a_bystander(&with_routes(count)), one);
         assert_eq!(rules_for_a_bystander(&failing_closed(with_routes(count))), one_closed);
     }

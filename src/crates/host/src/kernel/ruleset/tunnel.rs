@@ -1,17 +1,16 @@
 //! The chains that route the packets of other protocols into the IP tunnel, and translate those that come out of it.
 
 use super::{
-    Capture, Ruleset, TcpEntry, dispatch,
-    draft::{Draft, accept, goto, in_both_families, jump, rule, rules},
+    Capture, LOOPBACK, Ruleset, TcpEntry, dispatch,
+    draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
     exclusions::{OWN_PACKETS, PLAIN_REPLIES, unless_alive},
     gauges::Place,
-    marks::{AS_PACKETS, IS_TCP, to_loopback},
+    marks::{IS_TCP, to_loopback},
     priority,
 };
 use crate::kernel::{
-    Action, ChainKind, Family, Hook, Match, Rule, Shape, alias_network,
+    Action, ChainKind, Elements, Family, Hook, Match, Rule, Shape, alias_network,
     captures::{Take, compile},
-    exceptions::Routes,
     onward_network,
 };
 use arctic_core::{
@@ -40,7 +39,13 @@ impl Ruleset {
         table.base("ip_output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
         table.chain(
             "capture_output",
-            rules![accept([self.has_own_socket()], OWN_PACKETS), self.exclude_dhcp_client(), goto([], "capture")],
+            rules![
+                self.doubt_own_mark(&[]),
+                self.pass_holds(),
+                accept([self.has_own_socket()], OWN_PACKETS),
+                self.exclude_dhcp_client(),
+                goto([], "capture")
+            ],
         );
     }
 
@@ -48,7 +53,7 @@ impl Ruleset {
         let in_input = priority::SRCNAT - priority::UNNAMED_DISTANCE;
         table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
         table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
-        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
+        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, rules![self.count_unjudged_deliveries()]);
     }
 
     fn tunnel_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
@@ -93,7 +98,25 @@ impl Ruleset {
             )
         };
         let families = Family::BOTH.into_iter().filter(|family| self.is_target || self.covers(family.everything()));
-        rules![self.tunnel_marks().map(unmark), families.map(carry)]
+        let unrouted = (!self.unrouted.is_empty()).then(|| jump([Match::Original], "unrouted"));
+        rules![self.tunnel_marks().map(unmark), unrouted, families.map(carry), self.pass_holds()]
+    }
+
+    /// Writes the chain that keeps private destinations from the provider. It follows destination NAT, which may lead elsewhere.
+    pub(super) fn write_unrouted(&self, table: &mut Draft) {
+        let of_family = |family: Family| {
+            let networks = Vec::from_iter(self.unrouted.iter().copied().filter(|net| Family::of(net.addr()) == family));
+            let set = format!("unrouted{}", if family == Family::V4 { 4 } else { 6 });
+            (!networks.is_empty()).then(|| {
+                table.set(&set, Elements::Networks(family, networks));
+                discard(
+                    [Match::DestIn(family, set), Match::DestForwarded],
+                    "keep a private destination from the provider",
+                )
+            })
+        };
+        let dropping = rules![in_both_families(of_family)];
+        table.chain("unrouted", dropping);
     }
 
     /// The proxy's sockets need these errors for path MTU discovery.
@@ -106,17 +129,19 @@ impl Ruleset {
     }
 
     fn capture_datagrams(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
-        let routes = Routes { ruleset: self, last: vec![] };
-        let routes = routes.compile("mark_", &self.captures, &|capture, _| Some(self.take_datagram(capture)), shape);
+        let routes =
+            self.arriving_routes(table, "mark_", &|capture, _| Some(self.take_datagram(capture)), vec![], shape);
         let has_ports = self.captures.iter().any(|capture| !capture.ports.is_any());
 
         rules![
+            self.doubt_own_mark(&[Match::EnteredFromOutside]),
+            self.pass_holds(),
             accept(self.is_plain_reply(), PLAIN_REPLIES),
             accept(self.is_plain_error(), "do not capture an ICMP error about a flow that is not carried"),
             self.exclusions(),
             self.exclude_neighbour_discovery(),
             unless_alive(),
-            table.include(routes),
+            routes,
             has_ports.then(|| self.signs_of_carrying().map(|sign| goto([Match::Related, sign], "related_routes"))),
         ]
     }
@@ -145,7 +170,7 @@ impl Ruleset {
             ),
             routed.iter().map(|routed| goto([routed.clone()], "capture_output")),
         ];
-        rules![self.return_rejections(), self.is_source().then_some(of_source)]
+        rules![self.dispatch_local_replies(), self.is_source().then_some(of_source)]
     }
 
     /// Returns the rules that map a captured flow's source to itself. Another program might masquerade it otherwise, and it would
@@ -189,7 +214,8 @@ impl Ruleset {
             )
         };
         let delivered = |family| {
-            let from_alias = [leaves.clone(), Match::Source(alias_network(family))];
+            // `synproxy` sends a client's SYN again, from this host.
+            let from_alias = [Match::Source(alias_network(family)), Match::NotLeavingBy(LOOPBACK.to_owned())];
             rule(from_alias, [Action::Masquerade], "give packets from the IP tunnel a source address of this host")
         };
 
@@ -202,25 +228,6 @@ impl Ruleset {
             accept([Match::Source(onward_network(family))], "keep the clients of another server from counting as local")
         };
         rules![(!self.server_addresses.is_empty()).then(|| in_both_families(show))]
-    }
-
-    fn masquerade_locally(&self) -> Vec<Rule> {
-        let Some(leaves) = self.leaves_tunnel() else { return vec![] };
-        let translate = |family: Family, kind: &[Match]| {
-            let matches = [&[leaves.clone(), Match::Source(alias_network(family))], kind].concat();
-            rule(
-                matches,
-                [Action::MasqueradeLocally(family)],
-                "let a server on this host see its own address instead of an alias",
-            )
-        };
-
-        rules![
-            self.count_unjudged_deliveries(),
-            self.show_aliases(),
-            in_both_families(|family| translate(family, &[Match::Protocol(UDP)])),
-            self.has_tcp_packets().then(|| in_both_families(|family| translate(family, &[IS_TCP, AS_PACKETS]))),
-        ]
     }
 }
 

@@ -229,7 +229,6 @@ impl<'a> Walk<'a> {
             | Action::TranslateTo(_)
             | Action::TranslateFrom(_)
             | Action::Masquerade
-            | Action::MasqueradeLocally(_)
             | Action::KeepSource(_)
             | Action::SetSource(..)
             | Action::ReturnToOpener(_) => return Next::Accepted,
@@ -390,6 +389,7 @@ impl<'a> Walk<'a> {
             Match::OriginalPackets(range) => range.contains(if packet.opening { &1 } else { &1000 }),
             Match::Judged(family) => Family::of(packet.dest) == *family,
             Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
+            Match::TcpOption(_) | Match::HasDscp(_) => false,
             // A test packet follows a trial which has found no masquerading.
             Match::FlowIn(..) | Match::FlowNotIn(..) => false,
             // A test packet is valid and routed, comes from an ephemeral port, and is neither an error nor a SYN-ACK.

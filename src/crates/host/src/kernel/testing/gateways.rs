@@ -17,7 +17,7 @@ pub fn typical() -> [(&'static str, Ruleset); 5] {
     default_route.exceptions.list.push((Selector::to(parse("198.51.100.2/32")), Cause::PeerAddress));
 
     [
-        ("source", one_route.clone()),
+        ("source", holding(one_route.clone())),
         ("target", also_target(member())),
         ("fail_closed_route", failing_closed(one_route)),
         ("default_route", default_route),
@@ -59,6 +59,10 @@ pub fn failing_closed(ruleset: Ruleset) -> Ruleset {
     Ruleset { guards: ruleset.captures.clone(), ..ruleset }
 }
 
+pub fn holding(ruleset: Ruleset) -> Ruleset {
+    Ruleset { holds: ruleset.captures.clone(), ..ruleset }
+}
+
 pub fn also_target(ruleset: Ruleset) -> Ruleset {
     Ruleset { is_target: true, delivery: Some(DeliverySupport { can_log: true, can_rewrite: true }), ..ruleset }
 }
@@ -71,6 +75,7 @@ fn member() -> Ruleset {
         own_networks: [parse("10.71.1.0/24")].into(),
         tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 1 }),
         has_labels: true,
+        carries_tcp_packets: true,
         can_count: true,
         can_log: true,
         ..Ruleset::default()

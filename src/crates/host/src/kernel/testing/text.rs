@@ -170,6 +170,10 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::OriginalPackets(range) => format!("ct original packets {}-{}", range.start(), range.end()),
         Match::OriginalBytesTo(bytes) => format!("ct original bytes <= {bytes}"),
         Match::LongerThan(bytes) => format!("meta length > {bytes}"),
+        Match::TcpOption(19) => "tcp option md5sig exists".into(),
+        Match::TcpOption(number) => format!("tcp option {number} exists"),
+        Match::HasDscp(Family::V4) => "ip dscp != cs0".into(),
+        Match::HasDscp(Family::V6) => "ip6 dscp != cs0".into(),
         Match::Pushed => "tcp flags & psh == psh".into(),
         Match::Opening => format!("{flags} == syn"),
         Match::NotOpening => format!("{flags} != syn"),
@@ -230,9 +234,6 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::KeepSource(family) => format!("snat {0} to {0} saddr", ip(*family)),
         Action::Masquerade if is_onward(rule) => "masquerade fully-random".into(),
         Action::Masquerade => "masquerade".into(),
-        Action::MasqueradeLocally(family) => {
-            format!("fib daddr type local snat {0} to {0} daddr fully-random", ip(*family))
-        }
         Action::HandOver { group } => format!("meta mark set ct mark log group {group} drop"),
         Action::Report { group } => format!("log group {group}"),
         Action::LearnClient(family) => {

@@ -79,6 +79,29 @@ impl Expressions {
         self.compare(CMP_EQ, &[TCP_PSH]);
     }
 
+    pub(super) fn tcp_option(&mut self, number: u8) {
+        const OPERATION_TCP_OPTION: u32 = 1;
+        const IS_PRESENT: u32 = 1;
+        self.expression("exthdr", |w| {
+            w.be32(1, REG_1);
+            w.bytes(2, &[number]);
+            w.be32(3, 0);
+            w.be32(4, 1);
+            w.be32(5, IS_PRESENT);
+            w.be32(6, OPERATION_TCP_OPTION);
+        });
+        self.compare(CMP_EQ, &[1]);
+    }
+
+    pub(super) fn has_dscp(&mut self, family: Family) {
+        const NETWORK_HEADER: u32 = 1;
+        let (offset, mask): (u32, &[u8]) = if family == Family::V4 { (1, &[0xfc]) } else { (0, &[0x0f, 0xc0]) };
+        let zero = vec![0; mask.len()];
+        self.payload(REG_1, NETWORK_HEADER, offset, mask.len() as u32);
+        self.mask(mask, &zero);
+        self.compare(CMP_NEQ, &zero);
+    }
+
     /// Tests a label by comparing with that label or with zero, because every version of nft can print and read those forms.
     pub(super) fn label(&mut self, label: Label, is_set: bool) {
         self.connection(CT_LABELS, REG_1);

@@ -419,6 +419,8 @@ impl Expressions {
             Match::LongerThan(bytes) => self.longer_than(*bytes),
             Match::DestTranslated => self.dest_translated(),
             Match::Pushed => self.pushed(),
+            Match::TcpOption(number) => self.tcp_option(*number),
+            Match::HasDscp(family) => self.has_dscp(*family),
             Match::Judged(family) => self.look_up_judged(*family),
             Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
             Match::SocketUser(user) => {
@@ -645,10 +647,6 @@ impl Expressions {
                 self.update_set(sets::vouched(*family), None);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
-            Action::MasqueradeLocally(family) => {
-                self.local_address(FIB_DEST, CMP_EQ);
-                self.source_nat(*family, DEST, NAT_RANDOM_PORT);
-            }
             Action::KeepSource(family) => self.source_nat(*family, SOURCE, 0),
             Action::JumpBy { map, key } => {
                 match *key {

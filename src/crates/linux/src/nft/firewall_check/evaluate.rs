@@ -3,6 +3,7 @@
 
 use super::{
     iptables::{self, Seen},
+    packet_rules,
     ruleset::{Base, ForeignRules, Id, Verdict, value, verdict},
     values::{Byte, Holds, address_in, equals, is_at_most, is_below, known, masked, unknown},
 };
@@ -106,6 +107,10 @@ pub(super) struct Evaluation<'a> {
     mark: Option<u32>,
     state: Option<u32>,
     has_skipped_set: bool,
+    /// The kind of an expression that needs real packets, if the rule that was run last has reached one.
+    reached: Option<&'static str>,
+    /// Describes the first rule that has done so.
+    packet_rule: Option<String>,
     /// The cached outcome of each evaluated chain, because many rules may jump to the same chain.
     walked: BTreeMap<(String, Option<u32>), Ends>,
 }
@@ -139,6 +144,8 @@ impl<'a> Evaluation<'a> {
             mark,
             state,
             has_skipped_set: false,
+            reached: None,
+            packet_rule: None,
             walked: BTreeMap::new(),
         }
     }
@@ -150,6 +157,13 @@ impl<'a> Evaluation<'a> {
         let may_drop = ends.drops || ends.returns && self.policy == DROP;
         let is_presumed = self.has_skipped_set && self.sample.unread_set_drops;
         (!may_pass || is_presumed || self.any_drop && may_drop).then(|| ends.last.unwrap_or(DropPoint::Policy))
+    }
+
+    /// Describes a rule that needs real packets, if a segment of the sample's connection may reach one.
+    pub(crate) fn packet_rule(mut self) -> Option<String> {
+        (self.state, self.mark, self.any_drop) = (None, None, true);
+        self.walk(self.chain.name.clone(), 0);
+        self.packet_rule
     }
 
     fn walk(&mut self, name: String, depth: usize) -> Ends {
@@ -164,6 +178,10 @@ impl<'a> Evaluation<'a> {
                 break;
             }
             let (holds, verdicts, is_opaque) = self.run(&rule.expressions);
+            if let Some(kind) = self.reached.take().filter(|_| holds != Holds::No && self.packet_rule.is_none()) {
+                self.packet_rule =
+                    Some(format!("the {kind} in rule {number} of chain {} in table {}", key.0, self.chain.table));
+            }
             let jumps = verdicts.iter().any(|(code, _)| [JUMP, GOTO].contains(code));
             goes_on = holds != Holds::Yes || verdicts.is_empty();
             for (code, to) in verdicts {
@@ -200,6 +218,7 @@ impl<'a> Evaluation<'a> {
             let bytes = |kind| value(data, kind).unwrap_or_default();
             let is_load = attribute(data, 1).is_some();
             let mut condition = Holds::Yes;
+            self.reached = self.reached.or(packet_rules::kind_of(expression));
             match name.as_str() {
                 "meta" if is_load => registers.write(number(1), self.meta(number(2))),
                 "ct" if is_load => registers.write(number(1), self.conntrack(number(2))),

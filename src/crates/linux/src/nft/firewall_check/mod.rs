@@ -6,6 +6,7 @@
 
 mod evaluate;
 mod iptables;
+mod packet_rules;
 mod ruleset;
 mod values;
 
@@ -18,6 +19,7 @@ use arctic_host::kernel::{
     Barrier, BarrierHook, Family, ForeignChain, Hook, KernelError, Obstacle, Sample, SampleStage, Taken,
 };
 use evaluate::Evaluation;
+pub(crate) use packet_rules::{find_packet_rule, has_packet_rules};
 use ruleset::{Base, ForeignRules, Id};
 
 const HOOK_PREROUTING: u32 = 0;

@@ -99,6 +99,7 @@ impl Membership {
                     tx.note_loss(&saved, now)?;
                 }
                 birth.write(tx, &author)?;
+                tx.set_inherited(&tx.inherited(author.peer_id)?)?;
                 request.founder.map_or(Ok(()), |founder| tx.set_founder(founder))?;
                 tx.set_license(license.as_value())?;
                 tx.set_license_clock(&kept)

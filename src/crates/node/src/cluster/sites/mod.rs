@@ -1,6 +1,7 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod consent;
 mod duplicates;
 mod guard_checks;
 mod inline;
@@ -10,6 +11,7 @@ mod policy;
 mod report;
 mod routing;
 
+pub use consent::consent_warnings;
 pub use notes::hiding_warnings;
 pub use plan::inline_addresses_for;
 pub use policy::RuleContext;
@@ -17,7 +19,7 @@ pub(crate) use report::{OfferStatus, SeenOffer};
 
 use crate::{
     cluster::router_claims::RouterClaims,
-    events::Events,
+    events::{Events, audit::AuditLog},
     reachability::Reachability,
     state::{Ids, LocalPeer, Shared, SharedMember},
 };
@@ -59,6 +61,7 @@ pub struct Sites {
     ids: Arc<Ids>,
     findings: Findings,
     events: Arc<Events>,
+    audit: Arc<AuditLog>,
     inline_status: watch::Sender<InlineStatus>,
     routing: RoutingWatch,
     pub router_claims: RouterClaims,
@@ -76,6 +79,7 @@ impl Sites {
             ids: ids.clone(),
             findings: findings.clone(),
             events: shared.events.clone(),
+            audit: shared.audit.clone(),
             inline_status: shared.engines.inline_status.clone(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
             router_claims: RouterClaims::new(shared),
@@ -147,7 +151,7 @@ impl Sites {
             let author = participant.identity.clone();
             self.store.write_as_member(move |tx| copy_grants(tx, &author)).await?;
         }
-        if !may_write || !has_site {
+        if !may_write || !has_site && self.store.read(|v| plan::routed_networks(v, own))?.is_empty() {
             return Ok(());
         }
         let (host, now) = (self.read_host(own).await?, self.env.clock.unix());
@@ -198,7 +202,10 @@ impl Sites {
         }
         let unconfirmed = self.router_claims.review(shared.clone(), &published, &of_others);
         shared.retain(|address| !unconfirmed.contains(address));
-        Ok(Host { attached, addresses, shared, tunnels, routing, judged, proven, links })
+
+        let port = self.local.own(&self.local.participant()?).api_port.get();
+        let routed = plan::addresses_in(&self.store.read(|v| plan::routed_networks(v, own))?, &addresses, port);
+        Ok(Host { attached, addresses, routed, shared, tunnels, routing, judged, proven, links })
     }
 }
 

@@ -8,7 +8,6 @@ use arctic_core::{
     wire::gossip::Digests,
 };
 use arctic_store::{StoreError, View};
-use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 
 /// The most rules that `doctor` reports one by one.
@@ -130,18 +129,4 @@ impl RuleContext {
         );
         reported.into_iter().map(|cause| Finding::new("policy.rules", cause, fix.clone())).collect()
     }
-}
-
-/// Says why every peer can reach every address through this host, if that is so.
-pub(super) fn why_open(policy: Option<&Policy>) -> Option<String> {
-    let (why, family) = match policy {
-        None => ("this host has no policy", ""),
-        Some(policy) if policy.allows_everything() => ("this host's policy allows everything", ""),
-        Some(policy) if policy.allows_all_of(Ipv4Net::default().into()) => {
-            ("this host's policy allows 0.0.0.0/0", "IPv4 ")
-        }
-        // IPv6 alone is not reported, because a site without IPv6 has no reason to write `deny` rules for it.
-        Some(_) => return None,
-    };
-    Some(format!("{why}, so every peer can reach every {family}address that the host can reach"))
 }

@@ -1,6 +1,6 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Planned, Sites, guard_checks, notes, plan, policy::why_open};
+use super::{Planned, Sites, guard_checks, notes, plan};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
     model::{Check, Finding, OrderBy, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
@@ -90,25 +90,14 @@ impl Sites {
     pub async fn checks(&self) -> Result<Vec<Check>, Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(vec![]) };
         let own = participant.identity.peer_id;
-        let (policy, sites, peers, services) = self.store.read::<_, StoreError>(|v| {
-            Ok((v.policy(own)?, membership::sites(v)?, v.trusted_peers()?, v.capturing_services()?))
-        })?;
-        let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
-        let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());
+        let (sites, peers) = self.store.read::<_, StoreError>(|v| Ok((membership::sites(v)?, v.trusted_peers()?)))?;
         let mut checks = self.rule_checks(own)?;
         checks.extend(self.duplicate_checks(own).await?);
         checks.extend(
             self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix()))?.into_iter().map(Check::from),
         );
         let of_cluster = self.store.read(|v| v.cluster_policy())?;
-        if let Some(cause) = why_open(of_cluster.as_ref()).and(why_open(policy.as_ref())) {
-            if has_restricted || offers || policy.is_some() {
-                checks.push(Finding::new("policy.open", cause, "arctic policy allow --to NETWORK").into());
-            } else if services.iter().any(|service| service.body.targets().any(|target| target == own)) {
-                // A cluster of administrators that uses no offers is not expected to have policies.
-                checks.push(Check::skipped("policy.open", cause));
-            }
-        }
+        checks.extend(self.foreign_routes(own)?.into_iter().map(Check::from));
         // Every supported release enforces both, and `version.refused` reports the members that run another.
         if peers.iter().any(PeerRow::is_too_old) {
             checks.extend(

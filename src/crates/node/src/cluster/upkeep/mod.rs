@@ -52,6 +52,7 @@ impl StoreUpkeep {
         let write = self.store.write(move |tx| -> Result<(), StoreError> {
             let was_contested = tx.is_contested()?;
             tx.count_start()?;
+            tx.set_inherited(&tx.inherited(author.peer_id)?)?;
             if was_contested {
                 membership::resume_writing(tx, &author)?;
             }

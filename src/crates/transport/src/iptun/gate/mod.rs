@@ -27,7 +27,10 @@ use super::{
 use arctic_core::{
     model::{Denial, Destination, Mono, PeerId, ServiceId, words},
     routing::{CompiledRoute, Forwarding, is_link_local, is_routable_host, shows_alias},
-    wire::{ip::TCP, stream::StreamRefusal},
+    wire::{
+        ip::{TCP, UDP},
+        stream::StreamRefusal,
+    },
 };
 use std::{
     collections::BTreeMap,
@@ -40,7 +43,7 @@ words! {
     /// that exceeds the MTU may get an ICMP error.
     pub enum TunnelRefusal {
         Malformed, "tunnel_malformed", "packet is malformed or of a kind that the IP tunnel does not carry";
-        Tcp, "tunnel_tcp", "the IP tunnel carries no TCP, because no service has tcp_as_packets";
+        Tcp, "tunnel_tcp", "the IP tunnel cannot carry TCP on this host";
         NoRoute, "tunnel_no_route", "no route matches the packet";
         UnknownTarget, "tunnel_unknown_target", "the target peer is not trusted";
         UnknownService, "tunnel_unknown_service", "the sending peer has no service whose target is this peer";
@@ -142,9 +145,9 @@ struct CacheKey {
 struct CachedVerdict {
     cache_key: CacheKey,
     passed: Passed,
-    /// The source or destination address that was rewritten in the last tunnel packet, so that the following packets of
+    /// The addresses that were rewritten in the last tunnel packet, so that the following packets of
     /// the flow get the same translation.
-    changed: Option<(End, IpAddr)>,
+    changed: [Option<(End, IpAddr)>; 2],
 }
 
 impl Gate {
@@ -206,7 +209,7 @@ impl Gate {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
         }
-        if header.protocol == TCP && self.forwarding.tcp_as_packets.is_empty() {
+        if header.protocol == TCP && !self.forwarding.carries_tcp_packets {
             return Err(TunnelRefusal::Tcp.into());
         }
         if is_alias(header.dest) {
@@ -256,7 +259,17 @@ impl Gate {
         {
             quoted.set_address(&mut packet[at..], End::Source, alias);
         }
-        let (key, quote) = reply_key(packet, header)?;
+        let (mut key, quote) = reply_key(packet, header)?;
+        // A server on this host that is bound to no address replies from whichever one the kernel picks for the alias.
+        let own = self.forwarding.own_addresses();
+        if header.protocol == UDP && own.contains(&key.server) && flows.peek(&key).is_none() {
+            key = own
+                .iter()
+                .map(|&server| FlowKey { server, ..key })
+                .find(|key| flows.peek(key).is_some())
+                .unwrap_or(key);
+            header.translate(packet, End::Source, key.server);
+        }
         let flow = flows.get_for_reply(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
         self.check_reply(key, flow)?;
         if let Some((at, quoted)) = quote {
@@ -293,7 +306,7 @@ impl Gate {
         header: &mut Header,
         now: Mono,
     ) -> Result<Passed, Stop> {
-        if header.protocol == TCP && self.forwarding.tcp_as_packets.is_empty() {
+        if header.protocol == TCP && !self.forwarding.carries_tcp_packets {
             return Err(TunnelRefusal::Tcp.into());
         }
         if !is_routable_host(header.source) || is_alias(header.source) {
@@ -460,7 +473,7 @@ pub fn filter(
     if let Some(CachedVerdict { passed, changed, .. }) =
         gate.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
     {
-        changed.iter().for_each(|(end, address)| header.translate(packet, *end, *address));
+        changed.iter().flatten().for_each(|(end, address)| header.translate(packet, *end, *address));
         return Ok(Passed { len: header.len, ..*passed });
     }
     gate.last = None;
@@ -469,7 +482,7 @@ pub fn filter(
         Some(peer) => gate.check_from_peer(peer, packet, header, now),
     }?;
     let ends = [(End::Source, before.source, header.source), (End::Dest, before.dest, header.dest)];
-    let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
+    let changed = ends.map(|(end, was, is)| (was != is).then_some((end, is)));
     gate.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
     Ok(passed)
 }

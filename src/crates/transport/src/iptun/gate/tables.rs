@@ -59,7 +59,7 @@ impl Tables<'_> {
 
     /// Returns whether the gate carries TCP, whose flows need [`Self::keep_open`].
     pub fn carries_tcp(&self) -> bool {
-        !self.0.forwarding.tcp_as_packets.is_empty()
+        self.0.forwarding.carries_tcp_packets
     }
 
     /// Renews the flows of the TCP connections that conntrack still knows. Such a connection may be idle for days, and its

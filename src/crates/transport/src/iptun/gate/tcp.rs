@@ -19,6 +19,8 @@ pub trait Origins {
     fn is_own_address(&mut self, source: IpAddr) -> bool;
     /// Returns whether the proxy has this connection, because it is older than the route or the setting.
     fn is_proxied(&mut self, client: SocketAddr, server: SocketAddr) -> bool;
+    /// Returns whether the rules keep this connection from the proxy although its service uses that.
+    fn avoids_proxy(&mut self, client: SocketAddr, server: SocketAddr, is_opening: bool) -> bool;
 }
 
 /// Returns whether a TCP segment from the TUN device is to cross the tunnel as a packet. Otherwise it is for the proxy.
@@ -30,9 +32,11 @@ pub fn is_carried_as_packet(
     origins: &mut impl Origins,
 ) -> bool {
     let forwarding = &gate.forwarding;
-    let Some(role) = header.role(packet).ok().filter(|_| !forwarding.tcp_as_packets.is_empty()) else { return false };
+    let Some(role) = header.role(packet).ok().filter(|_| forwarding.carries_tcp_packets) else { return false };
     let known = key_of(header, header.source, role, false).and_then(|key| gate.local_flows.get(&key, now));
-    if known.is_some_and(|flow| flow.snapshot == gate.snapshots)
+    // A SYN may reuse the ports of a connection that was carried in another way.
+    let is_opening = has_syn(packet, header);
+    if known.is_some_and(|flow| flow.snapshot == gate.snapshots && !is_opening)
         || key_of(header, header.dest, role, true).is_some_and(|key| gate.kept.flows.peek(&key).is_some())
     {
         return true;
@@ -41,10 +45,17 @@ pub fn is_carried_as_packet(
     if !route.is_some_and(|route| forwarding.tcp_as_packets.contains(&route.service)) {
         // A hub passes packets on as packets, whatever its own route says. It has masqueraded them, and its own connections
         // reach the proxy without the device, so their source identifies them.
-        return forwarding.onward.covers(header.dest.into()) && origins.is_own_address(header.source);
+        let is_passed_on = forwarding.onward.covers(header.dest.into()) && origins.is_own_address(header.source);
+        return is_passed_on
+            || match role.filter(|_| route.is_some()) {
+                Some(Role::Data { from, to }) => {
+                    origins.avoids_proxy((header.source, from).into(), (header.dest, to).into(), is_opening)
+                }
+                _ => false,
+            };
     }
     // The gate cannot see the interface of a SYN, by which the kernel may have chosen a service that uses the proxy.
-    let is_in_doubt = !has_syn(packet, header) || forwarding.has_interfaces();
+    let is_in_doubt = !is_opening || forwarding.has_interfaces();
     match role {
         Some(Role::Data { from, to }) if known.is_none() && is_in_doubt => {
             !origins.is_proxied((header.source, from).into(), (header.dest, to).into())

@@ -25,6 +25,10 @@ impl Origins for Host {
         false
     }
 
+    fn avoids_proxy(&mut self, _: SocketAddr, _: SocketAddr, _: bool) -> bool {
+        false
+    }
+
     fn is_proxied(&mut self, client: SocketAddr, server: SocketAddr) -> bool {
         self.has_connection && (client, server) == ((ip(CLIENT), 200).into(), (ip(SERVER), 22).into())
     }
@@ -50,7 +54,9 @@ fn change(gate: &mut Gate, edit: impl FnOnce(&mut Forwarding)) {
 fn three() -> Three {
     let mut three = Three::new(&[V4]);
     for gate in [&mut three.one, &mut three.two, &mut three.exit] {
-        change(gate, |forwarding| forwarding.tcp_as_packets = [service_of(1)].into());
+        change(gate, |forwarding| {
+            (forwarding.carries_tcp_packets, forwarding.tcp_as_packets) = (true, [service_of(1)].into())
+        });
     }
     three
 }
@@ -64,7 +70,9 @@ fn only_a_segment_whose_route_asks_for_it_is_kept_from_the_proxy() {
     };
     assert!(is_packet(&mut three.one) && !is_packet(&mut three.two));
     three.there(&syn).unwrap();
-    change(&mut three.one, |forwarding| forwarding.tcp_as_packets = [service_of(2)].into());
+    change(&mut three.one, |forwarding| {
+        (forwarding.carries_tcp_packets, forwarding.tcp_as_packets) = (true, [service_of(2)].into())
+    });
     assert!(!is_packet(&mut three.one));
 }
 
@@ -101,7 +109,7 @@ fn an_open_connection_stays_with_its_target_while_that_responds() {
         change(&mut gate, |forwarding| {
             let tcp_as_packets = forwarding.tcp_as_packets.clone();
             *forwarding = snapshot(1, &[1, 2, 3], &[1], 2, &[V4]);
-            forwarding.tcp_as_packets = tcp_as_packets;
+            (forwarding.carries_tcp_packets, forwarding.tcp_as_packets) = (true, tcp_as_packets);
             forwarding.services.values_mut().for_each(|service| service.other_targets = vec![id(3)]);
             forwarding.unreachable.extend(is_down.then(|| id(3)));
         });

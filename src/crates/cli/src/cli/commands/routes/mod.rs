@@ -183,7 +183,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     };
     if added.is_ok()
         && !is_for_everything(args)
-        && args.direct.given().or(args.fail_open.given()).or(args.yields.given()).is_none()
+        && [args.direct.given(), args.fail_open.given(), args.answer_early.given(), args.yields.given()] == [None; 4]
     {
         let (peer, name) = (shell_word(peer), shell_word(&name));
         let networks = [("--source-cidr", &route.source_cidr), ("--dest-cidr", &route.dest_cidr)];
@@ -229,9 +229,15 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let response = added.map_err(failed)?;
     session.log.warn_all(response.warnings.iter().flatten());
-    if let Some(fail_open) = args.fail_open.given().filter(|_| !session.writing.dry_run) {
-        let request =
-            ApiRequest::put(format!("/v1/services/{id}"), &json!({ key!(Service.fail_open): fail_open })).applied();
+    let options = given_options(json!({
+        key!(Service.fail_open): args.fail_open.given(),
+        key!(Service.answer_early): args.answer_early.given(),
+    }));
+    if args.fail_open.given().is_none() {
+        response.notes.iter().flatten().for_each(|note| session.log.hint(note));
+    }
+    if options != json!({}) && !session.writing.dry_run {
+        let request = ApiRequest::put(format!("/v1/services/{id}"), &options).applied();
         let failed = |e: CliError| e.with_fact("done", "the route was added");
         session.write::<Service>(request).await.map_err(failed)?;
     }
@@ -338,6 +344,7 @@ fn explain_text(response: &Received<Explanation>, is_at_terminal: bool) -> Strin
         ("Transport", key!(Explanation.transport)),
         ("Mark", key!(Explanation.mark)),
         ("Limit (Mbit/s)", key!(Explanation.limit_mbps)),
+        ("If not carried", key!(Explanation.fallback)),
     ];
     let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
     let given = given.map(|(label, key)| (*label, output::plain(&response.json[*key])));

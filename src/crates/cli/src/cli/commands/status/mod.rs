@@ -345,6 +345,7 @@ fn screen(report: &Report) -> String {
                 paused => format!("{text}, and {paused} paused"),
             }),
         ),
+        ("Fallback", report.cluster.as_ref().and_then(|cluster| Some(cluster.fallbacks.as_ref()?.join("; ")))),
         ("Uplinks", of(uplinks(&report.hosts), "working")),
         ("Lock", report.cluster.as_ref().and_then(|cluster| cluster.lock.as_ref()?.holder_name.clone())),
     ];

@@ -15,12 +15,11 @@ use std::net::IpAddr;
 
 const ABOUT_INLINE: &str = "\
 Inline is for speed. Whoever blocks Arctic's ports gets the traffic in clear, a policy is no access control for it, and a \
-provider's firewall no longer sees its ports. To enforce encryption, use --host-to-host --fail-closed.";
+provider's firewall no longer sees its ports. To enforce encryption, use --host-to-host.";
 const ABOUT_TUNNEL: &str = "\
 A tunnel changes what the servers see:
   - The other server's packets arrive on arctic-tun*, so rules and programs that are bound to the uplink miss them.
-  - While one agent is stopped, the other server cannot reach that host until you run `arctic down` there.
-  - IP forwarding is on, and a closed port can look open for a moment.
+  - While one agent is stopped, the servers cannot reach each other, not even by SSH.
 Unless the traffic must fail closed, use --inline, which changes none of this.";
 
 #[derive(Default)]
@@ -33,8 +32,10 @@ pub(super) struct Applied {
 pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> Result<Applied, CliError> {
     let is_server = args.host_to_host.is_some();
     let accept_routes = (args.accept_routes || is_server).then_some(true);
-    let options = given_options(json!({
+    let mut options = given_options(json!({
         "fail_closed": args.fail_closed.given(),
+        "fail_open": args.fail_open.given(),
+        "managed": args.managed.given(),
         "keep_addresses": args.keep_addresses.given().or(is_server.then_some(true)),
         "advertise_interfaces": args.host_to_host,
         "inline_interfaces": args.inline,
@@ -51,6 +52,11 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
     let own = session.own_peer().await?.id;
     let before =
         sites::list(session).await?.body.sites.into_iter().find(|site| site.peer_id == own).unwrap_or_default();
+    // A new tunnel between servers fails closed, because its peers cannot reach it without their agents anyway.
+    let has_tunnel = before.keep_addresses && before.accept_routes && !before.advertise.is_empty();
+    if is_server && !has_tunnel && args.fail_closed.given().is_none() && args.fail_open.given() != Some(true) {
+        options["fail_closed"] = json!(true);
+    }
     let settings = SiteSettings { advertise: offers(args, &before, is_new), accept_routes };
     let site = sites::update(session, &settings, &options).await?;
     Ok(Applied { is_changed: sites::describe(&site) != sites::describe(&before), site: Some(site.body) })
@@ -58,6 +64,12 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
 
 /// Refuses flags that contradict each other, before anything is changed.
 pub(super) fn check_flags(args: &UpArgs) -> Result<(), CliError> {
+    if args.fail_closed.given() == Some(true) && args.fail_open.given() == Some(true) {
+        return Err(CliError::usage("--fail-closed excludes --fail-open; give only one of them"));
+    }
+    if args.managed.given().is_some() && args.inline.is_none() {
+        return Err(CliError::usage("--managed needs --inline, because administrators manage every other host anyway"));
+    }
     if args.inline.is_some() && args.fail_closed.given() == Some(true) {
         let text =
             "--inline excludes --fail-closed, because inline traffic travels in clear whenever Arctic cannot carry it";

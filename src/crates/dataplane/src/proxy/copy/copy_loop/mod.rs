@@ -6,6 +6,7 @@
 //! however long its reader takes, and then passes on the FIN or the reset.
 
 mod observe;
+mod stopping;
 
 use super::{
     edge::Edge,
@@ -28,6 +29,7 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
+use stopping::Stopping;
 use tokio::time::Instant;
 
 /// The number of reads in one direction of a flow before the loop that copies its bytes yields to other tasks.
@@ -38,20 +40,6 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const ESTABLISHED_BYTES: u64 = 2 << 20;
 /// How often a flow reports, during a shutdown, whether it still has data to deliver.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-// A FIN is not visible while it is queued behind data in the sender's kernel or in the other gateway. So a shutdown
-// also waits for flows whose sender may have finished.
-
-/// The minimum time, in addition to two RTTs, that a shutdown waits for every flow, because data may be in flight.
-const STOP_GRACE: Duration = Duration::from_millis(100);
-/// The number of bytes that a flow must carry without a response to count as a one-way transfer. A shutdown waits for
-/// such a flow, because its sender may already have finished.
-const ONE_WAY_BYTES: u64 = 4 << 10;
-/// How long a one-way transfer must be idle before a shutdown stops waiting for it.
-const ONE_WAY_SILENCE: Duration = Duration::from_secs(2);
-/// An upper bound on the bytes that all buffers between a flow's client and server can hold. If a flow carries this
-/// many bytes after a shutdown has begun, its sender is still writing, so the shutdown stops waiting for the flow.
-const BUFFERED_MAX_BYTES: u64 = 64 << 20;
 
 /// A flow's send quotas in both directions, which enforce the bandwidth limit of its service.
 pub(crate) struct Shape {
@@ -206,12 +194,6 @@ impl Direction {
     }
 }
 
-struct Stopping {
-    grace_until: Instant,
-    /// The total bytes that both directions of the flow had read when the engine's shutdown began.
-    bytes_before: u64,
-}
-
 pub(super) struct CopyLoop<S, E> {
     carrier: S,
     edge: Arc<E>,
@@ -306,13 +288,6 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
 
     pub(crate) fn on_carrier_failure(&mut self) {
         self.carrier_failed = true;
-    }
-
-    /// Tells the flow that the engine is shutting down. From then on, the flow reports whether it has data left to deliver.
-    pub(crate) fn on_stop(&mut self, now: Instant) {
-        let grace_until = now + STOP_GRACE + 2 * self.carrier.round_trip()().unwrap_or_default();
-        self.stopping = Some(Stopping { grace_until, bytes_before: self.outward.bytes + self.inward.bytes });
-        self.next_check = Some(now);
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<End> {
@@ -596,10 +571,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     /// needed even if no I/O happens.
     fn check(&mut self) -> bool {
         let has_failed = self.edge_failed || self.carrier_failed;
-        if let Some(stopping) = &self.stopping {
-            let undelivered = self.undelivered_at_stop(stopping);
-            self.delivery.report(undelivered);
-            return has_failed || undelivered.is_some();
+        if let Some(stopping) = self.stopping {
+            return self.check_stop(stopping) || has_failed;
         }
         // Postpone keepalive once the application has finished sending. Its host forgets the socket a minute after the close, and
         // then responds to a keepalive probe with a reset. A direct connection would have no such probe.
@@ -619,22 +592,6 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     /// Returns whether the local client or server has finished sending.
     fn has_sender_ended(&self) -> bool {
         self.outward.state != State::Open || (self.outward.has_backlog() && self.edge.has_peer_ended())
-    }
-
-    /// Returns the number of bytes that the flow still holds, or `None` if a shutdown need not wait for the flow.
-    fn undelivered_at_stop(&self, stopping: &Stopping) -> Option<usize> {
-        let (outward, inward) = (&self.outward, &self.inward);
-        let to_carrier = self.edge.unread_bytes() + outward.held.rest().len() + self.carrier.undelivered_bytes();
-        let to_edge = inward.held.rest().len() + self.edge.undelivered_bytes();
-        let has_finished_outward = to_carrier > 0 && self.has_sender_ended();
-        let has_finished_inward = self.carrier_failed || (to_edge > 0 && inward.state != State::Open);
-        let is_one_way = outward.unanswered_bytes.max(inward.unanswered_bytes) >= ONE_WAY_BYTES;
-        let is_moving = outward.has_backlog()
-            || inward.has_backlog()
-            || (is_one_way && self.now - self.last_byte < ONE_WAY_SILENCE)
-            || self.now < stopping.grace_until;
-        let may_have_finished = is_moving && outward.bytes + inward.bytes - stopping.bytes_before < BUFFERED_MAX_BYTES;
-        (has_finished_outward || has_finished_inward || may_have_finished).then_some(to_carrier + to_edge)
     }
 }
 

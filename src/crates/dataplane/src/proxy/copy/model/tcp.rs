@@ -233,6 +233,8 @@ impl Drop for Socket {
 }
 
 impl Edge for Socket {
+    fn refuse_data(&self) {}
+
     fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         self.poll_read(cx, into).map_ok(|read| read.expect("an edge carries no marks"))
     }

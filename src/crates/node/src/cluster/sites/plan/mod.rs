@@ -22,7 +22,7 @@ use inline::InlineServices;
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 mod inline;
@@ -38,6 +38,8 @@ pub(super) struct Host {
     pub addresses: Vec<(u32, IpNet)>,
     /// The addresses that the host's record lists for the other gateway of a pair, and for the sites that follow its master.
     pub shared: Vec<IpNet>,
+    /// See [`SiteRecord::routed_addresses`].
+    pub routed: Vec<SocketAddr>,
     /// The interfaces without a MAC address, such as those of VPNs.
     pub tunnels: BTreeSet<u32>,
     pub routing: HostRouting,
@@ -129,7 +131,7 @@ pub(super) fn plan(
     for Service { id, body, .. } in services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == own) {
         let is_written = delete.contains(id) || update.iter().any(|(updated, _)| updated == id);
         let options = ServiceOptions { lacks_proxy: false, ..membership::stored_options(view, own, *id)? };
-        if !is_written && options != stored.state.record.options.classes() {
+        if !is_written && options != stored.state.record.options.for_services() {
             update.push((*id, ServiceBody { updated_at: now, ..body.clone() }));
         }
     }
@@ -156,6 +158,22 @@ pub(super) fn addresses_in_shared_offers(
     addresses.filter(|own| shared.iter().any(|offer| offer.contains(&own.addr()))).take(OFFERS_MAX).collect()
 }
 
+/// Returns the narrow networks that other peers route to the host `own`.
+pub(super) fn routed_networks(view: &View<'_>, own: PeerId) -> Result<Vec<IpNet>, StoreError> {
+    let services = view.capturing_services()?;
+    let incoming = services.iter().filter(|service| service.body.targets().any(|target| target == own));
+    let dests = incoming.flat_map(|service| &service.body.routes).filter_map(|route| route.dest_cidr);
+    Ok(Vec::from_iter(BTreeSet::from_iter(dests.filter(|dest| !is_default_route(*dest)))))
+}
+
+/// Returns one private address of the host for each of `networks` that has any.
+pub(super) fn addresses_in(networks: &[IpNet], addresses: &[(u32, IpNet)], port: u16) -> Vec<SocketAddr> {
+    const LISTED_MAX: usize = 32;
+    let private = Vec::from_iter(addresses.iter().map(|(_, address)| address.addr()).filter(|ip| is_private(*ip)));
+    let found = networks.iter().filter_map(|network| private.iter().find(|ip| network.contains(*ip)));
+    BTreeSet::from_iter(found).into_iter().take(LISTED_MAX).map(|ip| SocketAddr::new(*ip, port)).collect()
+}
+
 impl Stored<'_> {
     fn plan(&self, own: PeerId, host: &Host, now: UnixTime) -> Planned {
         let (Self { grants, services, state: old, .. }, routing) = (self, &host.routing);
@@ -167,6 +185,7 @@ impl Stored<'_> {
         let networks = HostNetworks { offers: &offers, addresses: &host.addresses, routes, default_hops };
         record.inside = self.members_inside(host, &networks);
         record.addresses.clone_from(&host.shared);
+        record.routed_addresses.clone_from(&host.routed);
         if let Some((settings, links)) = record.inline.as_mut().zip(host.links.as_ref()) {
             settings.addresses = inline::addresses_for(settings, links);
         }
@@ -301,7 +320,7 @@ impl Planned {
         if !tx.recovered(author.peer_id)?.contains(&author.peer_id.to_string()) {
             tx.put_site(author, &record)?;
         }
-        write_services(tx, author, self.services, &record.options.classes(), now, rng)
+        write_services(tx, author, self.services, &record.options.for_services(), now, rng)
     }
 }
 
@@ -309,7 +328,7 @@ fn write_services(
     tx: &Tx<'_>,
     author: &Author,
     plan: AutomaticPlan,
-    classes: &ServiceOptions,
+    of_site: &ServiceOptions,
     now: UnixTime,
     rng: &mut Rng,
 ) -> Result<(), Refused> {
@@ -317,7 +336,7 @@ fn write_services(
         let version = tx.own_version()? + 1;
         body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
         let lacks_proxy = membership::stored_options(tx, author.peer_id, id)?.lacks_proxy;
-        let options = ServiceOptions { lacks_proxy, ..classes.clone() };
+        let options = ServiceOptions { lacks_proxy, ..of_site.clone() };
         tx.put_service_record(author, ServiceRecord::new(id, body, options)).map(|record| record.service)
     };
     plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;

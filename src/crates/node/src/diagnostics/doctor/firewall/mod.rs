@@ -80,7 +80,7 @@ impl Doctor {
         let counted = self.counted_checks().await;
         let is_explained = |id| found.iter().any(|check: &Check| check.id == id && check.status == Verdict::Fail);
         found.extend(Vec::from_iter(counted.into_iter().filter(|check| !is_explained(check.id))));
-        found.extend(self.opening_checks(&outgoing, capture, occasion).await?);
+        found.extend(self.capture_check(&outgoing, capture).await);
         if is_target {
             found.extend(self.delivery_check(delivery).await);
             found.extend(self.hidden_clients_check().await?);

@@ -1,43 +1,16 @@
 //! Warns where Arctic lets traffic pass that the host's firewall is probably meant to stop.
 
-use super::{Doctor, Occasion};
-use crate::is_public_address;
-use arctic_cluster::membership::site_record;
-use arctic_core::{
-    model::{Check, DeliveryMode, Finding, Refused, TcpCapture, Verdict},
-    routing::{is_default_route, is_single_address, overlap},
-    wire::ip::TCP,
-};
-use arctic_host::kernel::{Family, Hook, HostSetting, KernelError, Leg, Sample};
-use arctic_reconcile::{
-    ESSENTIAL_FEATURE,
-    samples::{NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
-};
-use ipnet::IpNet;
-use std::collections::BTreeSet;
+use super::Doctor;
+use arctic_core::model::{Check, DeliveryMode, Finding, Refused, TcpCapture, Verdict};
+use arctic_host::kernel::Hook;
+use arctic_reconcile::{ESSENTIAL_FEATURE, samples::Traffic};
 
 impl Doctor {
-    pub(super) async fn opening_checks(
-        &self,
-        outgoing: &[Traffic],
-        capture: TcpCapture,
-        occasion: Occasion,
-    ) -> Result<Vec<Check>, Refused> {
-        let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
-        let offers = self.store.read(|v| site_record(v, own))?.site.advertise;
-        let results = [
-            ("fw.forward_open", self.open_forwarding(occasion).await),
-            ("fw.uplink_open", self.open_uplink(outgoing, &offers, capture, occasion).await),
-        ];
-        let check = |(id, result): (_, Result<Option<Finding>, KernelError>)| match result {
-            Ok(finding) => finding.map(Check::from),
-            Err(e) => Some(Check::skipped(id, e.to_string())),
-        };
-        let mut found: Vec<Check> = results.into_iter().filter_map(check).collect();
-        if capture == TcpCapture::Input && !outgoing.is_empty() {
-            found.push(self.bypassed_forward_rules().await.into());
+    pub(super) async fn capture_check(&self, outgoing: &[Traffic], capture: TcpCapture) -> Option<Check> {
+        match capture == TcpCapture::Input && !outgoing.is_empty() {
+            true => Some(self.bypassed_forward_rules().await.into()),
+            false => None,
         }
-        Ok(found)
     }
 
     async fn bypassed_forward_rules(&self) -> Finding {
@@ -50,59 +23,6 @@ impl Doctor {
             None => format!("Run {steps}"),
         };
         Finding::new("fw.capture", cause, fix)
-    }
-
-    /// Reports an uplink whose neighbours can use a route. They count as clients if the route or an offer names their
-    /// network, or if this host has no LAN and their network is not a public IPv4 network.
-    async fn open_uplink(
-        &self,
-        outgoing: &[Traffic],
-        offers: &[IpNet],
-        capture: TcpCapture,
-        occasion: Occasion,
-    ) -> Result<Option<Finding>, KernelError> {
-        let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
-        let is_foreign = |net: &&IpNet| {
-            (gateway.has_lan() || net.addr().is_ipv4() && is_public_address(net.addr()))
-                && !offers
-                    .iter()
-                    .any(|offer| !is_default_route(*offer) && !is_single_address(*offer) && overlap(*offer, **net))
-        };
-        let (mut flows, mut subjects) = (vec![], vec![]);
-        for uplink in gateway.with_role(Role::Uplink) {
-            for net in uplink.attached.iter().filter(is_foreign).take(NETWORKS_MAX) {
-                let neighbour = if gateway.is_own(*net) { stranger(Family::of(net.addr())) } else { *net };
-                let covers = |route: &&Traffic| route.source.contains(&neighbour) && route.source != neighbour;
-                for route in outgoing.iter().filter(|route| route.interface.is_none()).filter(covers) {
-                    let traffic =
-                        Traffic { source: neighbour, dest: route.remote_dest().addr().into(), ..route.clone() };
-                    let from = vec![uplink.id.clone()];
-                    let mut datagram = gateway.datagrams(&traffic, &from);
-                    datagram.retain(|need| has_tunnel && need.leg == Leg::IntoTunnel);
-                    for flow in [gateway.connection(&traffic, &from, capture), datagram] {
-                        subjects.push((!flow.is_empty()).then_some((&uplink.id.1, route.dest)));
-                        flows.push(flow);
-                    }
-                }
-            }
-        }
-        for need in flows.iter_mut().flatten() {
-            need.sample.any_drop = true;
-            limit_reading(&mut need.sample, occasion);
-        }
-        let passes = passing(&*self.kernel, &flows).await?;
-        let open = subjects.into_iter().zip(passes).find_map(|(subject, passes)| subject.filter(|_| passes));
-        let Some((uplink, dest)) = open else { return Ok(None) };
-        self.kernel.check_firewall_is_readable().await?;
-        let cause = format!(
-            "the host's firewall lets machines in the network of the uplink {uplink} reach {dest} through Arctic"
-        );
-        let also = if capture == TcpCapture::Input { ", and accept captured TCP only from them" } else { "" };
-        let fix = format!(
-            "Check whether those machines are your clients. If not, let the firewall forward to arctic-tun* only from \
-             the interfaces of your clients{also}."
-        );
-        Ok(Some(Finding::new("fw.uplink_open", cause, fix)))
     }
 
     /// Reports a target peer whose firewall's forward and input rules do not or cannot apply to the TCP that it delivers.
@@ -148,50 +68,4 @@ impl Doctor {
             Check::from(Finding::new(ESSENTIAL_FEATURE, cause, fix)).as_bad_as(Verdict::Warn)
         }))
     }
-
-    /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
-    /// forwarding enabled is a router on purpose. Without a default route, each interface is tried as the uplink.
-    async fn open_forwarding(&self, occasion: Occasion) -> Result<Option<Finding>, KernelError> {
-        let kernel = &self.kernel;
-        let families = kernel.read_ip_forwarding().await?.turned_on;
-        if families.is_empty() {
-            return Ok(None);
-        }
-        let (uplink, links) =
-            (kernel.default_route().await?.map(|route| route.link), self.gateway().await?.attachments);
-        let mut samples = vec![];
-        for from in links.iter().filter(|from| uplink.is_none_or(|uplink| uplink == from.id.0)) {
-            for to in links.iter().filter(|to| to.id != from.id) {
-                for dest in to.attached.iter().filter(|net| families.contains(&Family::of(net.addr()))) {
-                    let traffic = Traffic::between(stranger(Family::of(dest.addr())), *dest);
-                    samples.extend(traffic.packet(TCP, vec![from.id.clone()], vec![to.id.clone()]).map(Sample::from));
-                }
-            }
-        }
-        samples.truncate(ROUTES_MAX);
-        samples.iter_mut().for_each(|sample| limit_reading(sample, occasion));
-        let dropped: BTreeSet<usize> =
-            kernel.read_obstacles(&samples).await?.iter().map(|found| found.barrier.packet).collect();
-        if dropped.is_empty() {
-            kernel.check_firewall_is_readable().await?;
-        }
-        let open = samples.iter().enumerate().find(|(index, _)| !dropped.contains(index));
-        Ok(open.map(|(_, Sample { packet, .. })| {
-            let setting = HostSetting::forwarding(Family::of(packet.dest.addr())).assignment();
-            let cause = format!(
-                "Arctic turned on IP forwarding ({setting}), and the host's firewall lets anyone who can send packets \
-                 to {} reach {} through this host",
-                packet.enters_by[0].1, packet.dest
-            );
-            let fix = "Check whether this host should be a router. If not, give its firewall a forward chain with \
-                       policy drop that accepts only traffic between the interfaces of your clients and arctic-tun*.";
-            Finding::new("fw.forward_open", cause, fix)
-        }))
-    }
-}
-
-/// Keeps a background check from reading sets, and from reporting an opening that one of them may close.
-fn limit_reading(sample: &mut Sample, occasion: Occasion) {
-    sample.reads_sets = occasion == Occasion::Command;
-    sample.unread_set_drops = true;
 }

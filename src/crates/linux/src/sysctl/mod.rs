@@ -1,6 +1,8 @@
 //! Reads and writes the sysctl settings of the network namespace, and remembers their original values. A key is a path
 //! below `/proc/sys`. With the suffix `:max`, it means the last number of a setting that has several.
 
+mod forwarding;
+
 use super::{failed, sockets, tun};
 use arctic_host::kernel::{DEAD_END, Family, HostSetting, IpForwarding, KernelError, SettingsChange};
 use serde::{Deserialize, Serialize};
@@ -165,9 +167,10 @@ pub(crate) struct Sysctls {
     place: Option<u64>,
     changed: BTreeMap<String, Changed>,
     needed: BTreeMap<NeededBy, BTreeSet<HostSetting>>,
-    /// The keys of the forwarding settings that an agent turned on. Unlike `changed`, they are kept after a clean
-    /// shutdown.
+    /// The keys of the forwarding settings that an agent turned on, and that nothing else is known to want.
     turned_on: BTreeSet<String>,
+    /// The interfaces that the host had when the first of them was turned on.
+    earlier_links: BTreeSet<String>,
     /// How many times this process has turned on a forwarding setting, for `IpForwarding::changes`.
     forwarding_changes: u64,
     /// The needed settings that have been applied once. If one has to be written again, that counts as a repair.
@@ -187,12 +190,14 @@ struct SavedFile {
     changed: BTreeMap<String, Changed>,
     #[serde(default)]
     turned_on: BTreeSet<String>,
+    #[serde(default)]
+    earlier_links: BTreeSet<String>,
 }
 
 impl Sysctls {
     pub(crate) fn saved_in(file: PathBuf) -> Self {
         let place = namespace_cookie();
-        let SavedFile { changed, turned_on, .. } = match read_file(&file, place) {
+        let SavedFile { changed, turned_on, earlier_links, .. } = match read_file(&file, place) {
             Ok(written) => written,
             Err(e) if e.kind() == io::ErrorKind::NotFound => SavedFile::default(),
             Err(e) => {
@@ -201,7 +206,7 @@ impl Sysctls {
                 SavedFile::default()
             }
         };
-        Self { file: Some(file), place, changed, turned_on, ..Self::default() }
+        Self { file: Some(file), place, changed, turned_on, earlier_links, ..Self::default() }
     }
 
     /// Applies the sysctl settings that the part of the agent named in `by` needs, and restores those that are no
@@ -235,7 +240,26 @@ impl Sysctls {
             self.changed.remove(&key);
             self.save();
         }
+        if self.needed.contains_key(&NeededBy::Tunnel) {
+            result = result.and(self.end_forwarding(&wanted, &mut change));
+        }
         result.map(|()| change)
+    }
+
+    /// Turns off the forwarding that Arctic has turned on and no longer wants, unless something else may rely on it by now.
+    fn end_forwarding(&mut self, wanted: &BTreeSet<String>, change: &mut SettingsChange) -> Result<(), KernelError> {
+        for key in &self.turned_on - wanted {
+            match forwarding::other_user(&key, &self.earlier_links) {
+                Some(user) => tracing::debug!("leaving {key} at 1, because {user} may rely on it"),
+                None => {
+                    write(&key, 0)?;
+                    change.restored.push(format!("{key} = 0"));
+                    self.turned_on.remove(&key);
+                    self.save();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reapplies the required sysctl settings in case another program changed them. This implements
@@ -321,13 +345,17 @@ impl Sysctls {
     /// Reports for which families forwarding is off or was turned on by an agent. This implements
     /// `kernel::Kernel::read_ip_forwarding`.
     pub(crate) fn ip_forwarding(&self) -> IpForwarding {
-        let mut found = IpForwarding { changes: self.forwarding_changes, ..IpForwarding::default() };
+        let mut found = IpForwarding {
+            changes: self.forwarding_changes,
+            earlier_links: self.earlier_links.clone(),
+            ..IpForwarding::default()
+        };
         let exists = |family: &Family| *family == Family::V4 || read(V6_IS_OFF).is_ok_and(|off| off == 0);
         for family in Family::BOTH.into_iter().filter(exists) {
             let key = HostSetting::forwarding(family).key();
             if read(&key).is_ok_and(|value| value == 0) {
                 found.off.insert(family);
-            } else if self.turned_on.contains(&key) {
+            } else if self.turned_on.contains(&key) && !forwarding::is_configured(&key) {
                 found.turned_on.insert(family);
             }
         }
@@ -347,34 +375,28 @@ impl Sysctls {
         self.changed.insert(key.clone(), Changed { was, ours });
         let is_forwarding = matches!(setting, HostSetting::Forwarding | HostSetting::ForwardingV6);
         if is_forwarding {
+            if self.turned_on.is_empty() {
+                self.earlier_links = forwarding::links();
+            }
             self.turned_on.insert(key.clone());
         }
         self.save();
         write(&key, ours)?;
         if is_forwarding {
             self.forwarding_changes += 1;
-            tracing::warn!(
-                "turned on IP forwarding ({}) because a service needs it. This host now routes packets between its \
-                 networks unless its firewall drops them, even after the agent stops. Run `arctic doctor` to check.",
-                setting.assignment()
-            );
+            tracing::info!("turned on IP forwarding ({}) because a service needs it", setting.assignment());
         }
         Ok(Some(format!("{key} = {ours}")))
     }
 
-    /// Restores the original value of a sysctl, unless another program has changed it since. Forwarding settings are
-    /// never restored.
+    /// Restores the original value of a sysctl, unless another program has changed it since. That of forwarding is
+    /// left to [`Self::end_forwarding`].
     fn restore(&self, key: &str) -> Result<Option<String>, KernelError> {
         let Some(Changed { was, ours }) = self.changed.get(key).copied() else { return Ok(None) };
         if read(key)? != ours {
             return Ok(None);
         }
         if HostSetting::is_of_forwarding(key) {
-            if was == 0 {
-                tracing::info!(
-                    "leaving {key} at {ours} because other programs may now rely on it; its original value was 0"
-                );
-            }
             return Ok(None);
         }
         write(key, was)?;
@@ -386,7 +408,13 @@ impl Sysctls {
     fn save(&self) {
         let Some(file) = &self.file else { return };
         let (changed, turned_on) = (self.changed.clone(), self.turned_on.clone());
-        let written = SavedFile { boot: boot_id(), place: self.place, changed, turned_on };
+        let written = SavedFile {
+            boot: boot_id(),
+            place: self.place,
+            changed,
+            turned_on,
+            earlier_links: self.earlier_links.clone(),
+        };
         if let Err(e) = write_file(file, &written) {
             tracing::warn!(file = %file.display(), error = %e, "cannot save the original sysctl values; they will not be restored if the agent is killed");
         }

@@ -1,0 +1,77 @@
+//! Tells operators about routes to which a host has not agreed (sites.md §2, §4).
+
+use super::Sites;
+use arctic_cluster::membership::{published_policy, site_record};
+use arctic_core::{
+    model::{Family, Finding, PeerId, Service, shell_word},
+    routing::Consent,
+};
+use arctic_store::{StoreError, View};
+
+/// Returns a warning for each target of a service that would deliver nothing of one of its routes.
+pub fn consent_warnings(view: &View<'_>, Service { body, .. }: &Service) -> Result<Vec<String>, StoreError> {
+    let mut warnings = vec![];
+    for target in body.targets() {
+        let consent = Consent::of(target, &site_record(view, target)?);
+        let follows_cluster = !consent.obeys_only_root && view.cluster_policy()?.is_some();
+        if follows_cluster || published_policy(view, target)?.is_some() {
+            continue;
+        }
+
+        let mut dests = body.routes.iter().filter_map(|route| {
+            route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))
+        });
+        let Some(refused) = dests.find(|dest| !consent.covers_part_of(body.source_peer_id, *dest)) else { continue };
+        let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
+        warnings.push(format!(
+            "{name} has not agreed to deliver traffic for {refused}; run `arctic policy allow --to {refused}` as root there, \
+             and allow its offers in the same way"
+        ));
+    }
+    Ok(warnings)
+}
+
+impl Sites {
+    /// Names the routes that other members made before this inline server began to obey only its own root.
+    pub(super) fn foreign_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
+        self.store.read(|view| {
+            if !site_record(view, own)?.obeys_only_root() {
+                return Ok(vec![]);
+            }
+            let (inherited, has_policy) = (view.inherited(own)?, view.policy(own)?.is_some());
+            let own_clients = view.credentials_at(Some(own))?.into_iter().filter(|(owner, _)| *owner == own);
+            let own_actors = Vec::from_iter(own_clients.map(|(_, body)| body.client_id.to_string()));
+
+            let mut findings = vec![];
+            for service in view.capturing_services()?.iter().filter(|service| !service.body.automatic) {
+                let Some((dest, _)) = inherited.routes_of(service).next() else { continue };
+                let (name, dest) = (&service.body.name, dest.map_or("everything".to_owned(), |dest| dest.to_string()));
+                let (cause, keep) = match service.body.source_peer_id == own {
+                    true if self.was_written_by_another(service, &own_actors) => (
+                        format!("another member has made service {name}, which takes this server's traffic for {dest}"),
+                        "delete it and add its routes again on this server",
+                    ),
+                    false if !has_policy => (
+                        format!("another member reaches {dest} through this server, by its service {name}"),
+                        "allow its networks with `arctic policy allow --to NETWORK`",
+                    ),
+                    _ => continue,
+                };
+                let fix = format!(
+                    "If you want this route, {keep}. Otherwise run `arctic services delete {}`.",
+                    shell_word(name)
+                );
+                findings.push(Finding::new("route.foreign", cause, fix));
+            }
+            Ok(findings)
+        })
+    }
+
+    fn was_written_by_another(&self, service: &Service, own_actors: &[String]) -> bool {
+        let id = service.id.to_string();
+        self.audit.history().kept().iter().map(|kept| &kept.entry).any(|entry| {
+            let is_own = entry.actor == "recovery" || own_actors.contains(&entry.actor);
+            entry.object.contains(&id) && entry.result == "ok" && !is_own
+        })
+    }
+}
