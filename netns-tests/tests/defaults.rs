@@ -50,7 +50,7 @@ impl Pair {
 
     fn route(&self, network: &str) -> String {
         let output = self.at_london.run(&["routes", "add", network, "--via", "tokyo", "--wait"]).unwrap();
-        assert!(output.code == 0, "{}", output.stderr);
+        assert!(output.exit == 0, "{}", output.stderr);
         output.stderr
     }
 
@@ -285,14 +285,14 @@ fn an_inline_server_obeys_only_its_own_root_until_it_is_managed() {
 
     for change in changes {
         let output = pair.at_london.run(change).unwrap();
-        assert!(output.code != 0 && output.stderr.contains("--managed"), "{change:?}: {}", output.stderr);
+        assert!(output.exit != 0 && output.stderr.contains("--managed"), "{change:?}: {}", output.stderr);
     }
     let by_token = pair.at_london.run(&["down", "--url", "http://10.71.0.2:8080"]).unwrap();
-    assert!(by_token.code != 0, "{}", by_token.stdout);
+    assert!(by_token.exit != 0, "{}", by_token.stdout);
 
     pair.at_london.ok(&["policy", "allow", "--cluster-wide", "--to", SERVER_NET, "--wait"]).unwrap();
     let routed = pair.at_london.run(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
-    assert!(routed.code != 0 && routed.stderr.contains("arctic policy allow"), "{}", routed.stderr);
+    assert!(routed.exit != 0 && routed.stderr.contains("arctic policy allow"), "{}", routed.stderr);
 
     pair.at_tokyo.ok(&["up", "--inline", "--managed", "--no-invite"]).unwrap();
     pair.at_london.ok(changes[0]).unwrap();
@@ -373,6 +373,7 @@ mod slow {
             while let read @ 1.. = receiver.read(&mut buffer)? {
                 total += read;
                 // This sets the receiver's pace to 50 kB a second.
+                #[expect(clippy::disallowed_methods, reason = "the receiver is slow on purpose")]
                 std::thread::sleep(Duration::from_micros(20 * read as u64));
             }
             std::io::Result::Ok(total)
