@@ -96,7 +96,7 @@ impl House {
             (Agent::start(&router, settings)?, Cli::new(&router, &scratch.join("router-home"))?);
         let (server_agent, server) = company.start_agent(&server)?;
         let mut reader = Reader::new(&company.lab);
-        reader.follow(Recipe::under(guide, "1. Set up the server"), &[&server; 3])?;
+        reader.follow(Recipe::under(guide, "1. Set up the server"), &[&server; 2])?;
         reader.follow(Recipe::under(guide, "2. Set up the router"), &[&router; 2])?;
         wait_for_states(&router, &["active", "active"])?;
         wait_for_source(&laptop, WEB, SERVER);

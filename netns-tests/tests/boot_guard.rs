@@ -171,10 +171,10 @@ fn an_agent_that_is_stopped_before_its_first_pass_leaves_the_guards() {
 }
 
 #[test]
-fn a_host_without_fail_closed_routes_gets_no_rules_at_boot() {
+fn a_host_whose_routes_fail_open_gets_no_rules_at_boot() {
     require!(PRODUCT);
     let mut world = World::new("open");
-    run(&world.branch, "services update all --no-fail-closed --wait");
+    run(&world.branch, "services update all --no-fail-closed --fail-open --wait");
     world.lose_power();
     let before = world.branch.gateway.kernel_state().unwrap();
     assert!(world.agent("guard").unwrap().contains("No route"));

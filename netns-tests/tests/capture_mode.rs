@@ -217,35 +217,8 @@ fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
         assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
         ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
         assert!(seen_from_within(client, at(SERVER_DIRECT, MIRROR_PORT), DROPPED).is_err(), "{found}");
-        for id in ["fw.forward_drop", "fw.uplink_open"] {
-            let checked = check(operator, id);
-            assert_eq!(checked["status"], "pass", "{checked} after {found}");
-        }
+        assert_eq!(check(operator, "fw.forward_drop")["status"], "pass", "after traffic, with {found}");
     }
-}
-
-#[test]
-fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_for_it() {
-    require!(PRODUCT);
-    let sites = TwoSites::build(Lab::new("neighbour").unwrap(), Profile::CLEAN, 1).unwrap();
-    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
-    let (london, operator) = (&sites.london, &cluster.operator);
-    let status = || check(operator, "fw.uplink_open")["status"].take();
-    for (source, expected) in [("10.71.1.0/24", "pass"), ("10.71.0.0/30", "pass"), ("10.0.0.0/8", "warn")] {
-        operator.ok(&["routes", "add", SERVER_NET, "--source-cidr", source, "--via", "tokyo", "--wait"]).unwrap();
-        assert_eq!(status(), expected, "{source}");
-    }
-    wait("the warning changes no exit code", DEADLINE, || {
-        operator.ok(&["doctor"]).and(operator.ok(&["status"])).map(drop)
-    });
-    firewall(london, MARK_RULE, "oifname \"arctic-tun*\" accept;");
-    assert_eq!(status(), "warn");
-    firewall(london, MARK_RULE, LAN_RULE);
-    assert_eq!(status(), "pass");
-    operator.ok(&["capture", "set", "input"]).unwrap();
-    assert_eq!(status(), "warn", "the rule with the mark names no interface");
-    london.sh(&format!("ip link delete to-client && {DOCKER}")).unwrap();
-    assert_eq!(status(), "pass", "a host with one interface has its clients there");
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn traffic_falls_back_to_a_default_route_that_reaches_the_target() {
 #[test]
 fn a_hold_leaves_alone_what_plain_routing_delivers_and_what_the_route_does_not_match() {
     require!(PRODUCT);
-    let no_proof = "table inet closed { chain in { type filter hook input priority 0; ip daddr 10.71.2.1 drop; }; }";
+    let no_proof = "table inet closed { chain in { type filter hook input priority 0; iifname to-london ip daddr 10.71.2.1 drop; }; }";
     let mut pair = Pair::new("held-others", |sites| rules(&sites.tokyo, no_proof));
     let _echo = TcpService::echo(&pair.sites.server, at(SERVER, 7)).unwrap();
     let _at_client = TcpService::mirror(&pair.sites.client, at(CLIENT, MIRROR_PORT)).unwrap();
@@ -174,6 +174,22 @@ fn a_hold_leaves_alone_what_plain_routing_delivers_and_what_the_route_does_not_m
             pair.stop_london();
         }
     }
+}
+
+// accepts: 125-2
+#[test]
+fn a_direct_route_for_one_port_leaves_the_other_ports_held() {
+    require!(PRODUCT);
+    let no_proof = "table inet closed { chain in { type filter hook input priority 0; iifname to-london ip daddr 10.71.2.1 drop; }; }";
+    let mut pair = Pair::routed("held-direct", |sites| rules(&sites.tokyo, no_proof));
+    let direct =
+        ["routes", "add", SERVER_NET, "--service", "london-to-tokyo", "--direct", "--ports", "udp/53", "--wait"];
+    pair.at_london.ok(&direct).unwrap();
+    assert_eq!(pair.query().unwrap(), CLIENT);
+
+    pair.stop_london();
+    assert_eq!(pair.query().unwrap(), CLIENT);
+    assert!(seen_from_within(&pair.sites.client, at(SERVER, MIRROR_PORT), SHORT).is_err());
 }
 
 // accepts: 125-2
@@ -308,7 +324,7 @@ fn a_neighbour_on_a_public_uplink_uses_neither_a_route_nor_the_forwarding_that_a
     sites.lab.veth(&neighbour, &sites.london, &["198.51.100.30/24"], &["198.51.100.10/24"]).unwrap();
     neighbour.route("default", "198.51.100.10").unwrap();
     sites.london.ip("route add default via 198.51.100.30 metric 9").unwrap();
-    sites.london.sysctl("net.ipv4.ip_forward", "0").unwrap();
+    sites.london.sysctl("net/ipv4/ip_forward", "0").unwrap();
     rules(&sites.tokyo, PROVIDER);
     let _mirrors =
         [&sites.server, &sites.client].map(|host| TcpService::mirror(host, at([0; 4].into(), MIRROR_PORT)).unwrap());
@@ -323,8 +339,18 @@ fn a_neighbour_on_a_public_uplink_uses_neither_a_route_nor_the_forwarding_that_a
 
     operator.ok(&["routes", "add", SERVER_NET, "--via", "tokyo", "--source-cidr", "0.0.0.0/0", "--wait"]).unwrap();
     assert_eq!(seen_from(&neighbour, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+
+    let (settings, forwards) = (london.settings().clone(), || sites.london.sh("sysctl -n net.ipv4.ip_forward"));
     london.stop().unwrap();
-    assert_eq!(sites.london.sh("sysctl -n net.ipv4.ip_forward").unwrap().trim(), "0");
+    assert_eq!(forwards().unwrap().trim(), "1", "the traffic that falls back needs forwarding");
+    assert!(seen_from_within(&neighbour, at(CLIENT, MIRROR_PORT), SHORT).is_err(), "in a stop");
+
+    let _london = Agent::start(&sites.london, settings).unwrap();
+    operator.ok(&["services", "delete", "london-to-tokyo", "--yes"]).unwrap();
+    wait("the undo ends forwarding", DEADLINE, || {
+        ensure!(forwards()?.trim() == "0");
+        Ok(())
+    });
 }
 
 // accepts: 125-7

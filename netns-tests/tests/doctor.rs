@@ -485,15 +485,14 @@ fn a_forward_chain_that_accepts_outbound_tunnel_traffic_and_replies_passes() {
 }
 
 #[test]
-fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
+fn enabling_ip_forwarding_is_announced() {
     require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("router").unwrap(), Profile::CLEAN, 1).unwrap();
     for host in [&sites.london, &sites.tokyo] {
         host.sysctl("net/ipv4/ip_forward", "0").unwrap();
     }
-    let mut cluster = Cluster::form(&sites, &Grant::default()).unwrap();
+    let cluster = Cluster::form(&sites, &Grant::default()).unwrap();
     let operator = &cluster.operator;
-    assert!(wrong(operator, "fw.forward_open").unwrap().is_empty());
 
     let added = operator.run(&["routes", "add", SERVER_NET, "--via", "tokyo", "--wait"]).unwrap();
     for host in ["london", "tokyo"] {
@@ -508,16 +507,6 @@ fn enabling_ip_forwarding_is_announced_and_an_open_router_causes_a_warning() {
         Ok(())
     });
     assert!(cluster.london.log().unwrap().contains("turned on IP forwarding (net.ipv4.ip_forward=1)"));
-
-    // IP forwarding stays enabled after the agent stops, so the warning must survive a restart too.
-    assert!(cluster.london.stop().unwrap().success());
-    cluster.london = Agent::start(&sites.london, AgentSettings::new(sites.lab.scratch(), "london")).unwrap();
-    found(operator, "fw.forward_open", "to-tokyo reach 10.71.1.0/24");
-    let chain = "chain forward { type filter hook forward priority 0; policy drop; \
-        iifname \"arctic-tun*\" accept; oifname \"arctic-tun*\" accept; }";
-    sites.london.sh(&format!("nft 'table inet filter {{ {chain}; }}'")).unwrap();
-    wait_until_cleared(operator, "fw.forward_open");
-    wait_until_cleared(operator, "fw.forward_drop");
 }
 
 #[test]

@@ -72,6 +72,16 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     assert!(link(london, &name).is_some_and(|l| l.contains(OWN)), "the interface has its address");
     world.wait_until_carried(DEADLINE);
 
+    // Once an agent has had to turn forwarding on, its rules keep strangers from using that.
+    for host in [london, tokyo] {
+        host.sh(FORWARDING).unwrap();
+        wait("the uplink is closed", DEADLINE, || {
+            host.sh("nft list chain inet arctic_iptun strangers | grep -q ipv4")?;
+            host.sh("grep -q 1 /proc/sys/net/ipv6/conf/all/forwarding && grep -q 1 /proc/sys/net/ipv4/ip_forward")?;
+            is_carried(client)
+        });
+    }
+
     let of_interface = [
         format!("ip link set {name} down"),
         format!("ip address del {OWN} dev {name} && ip address add 10.71.1.77/24 dev {name}"),

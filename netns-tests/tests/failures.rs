@@ -216,12 +216,7 @@ fn clients_see_a_closed_port_as_closed_until_its_server_listens() {
             socket.connect_timeout(&at(SERVER, port).into(), DEADLINE)
         })
     };
-    check(10).expect("the first health check is accepted before the port is known to be closed");
-    wait("a health check sees a closed port", DEADLINE, || {
-        let seen = check(10).map_err(|e| e.kind());
-        ensure!(seen == Err(ErrorKind::ConnectionRefused), "{seen:?}");
-        Ok(())
-    });
+    assert_eq!(check(10).map_err(|e| e.kind()), Err(ErrorKind::ConnectionRefused), "the first health check");
     let (_service, reports) = listen(&world.sites.server, 8);
     for server in SERVERS {
         visit(client, 0, at(server, 8), |_| Ok(()));
@@ -235,6 +230,9 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     require!(PRODUCT);
     let world = World::new("steady", Profile::CLEAN);
     let (client, london) = (&world.sites.client, &world.sites.london);
+    let services: Vec<serde_json::Value> = world.cluster.operator.json(&["services", "list"]).unwrap();
+    let service = services[0]["id"].as_str().unwrap();
+    world.cluster.operator.ok(&["services", "update", service, "--answer-early", "--wait"]).unwrap();
     world.wait_until_carried(DEADLINE);
     // Count the listeners' SYN-ACKs that the agent's rules let pass. The SYN-ACKs that the engine sends come from no
     // transparent socket.

@@ -88,6 +88,8 @@ fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
     assert!(joined.ok().unwrap().starts_with("tokyo is a member of cluster clu_"));
 
     assert!(network.contains(SERVER_NET), "{network}");
+    // An inline server delivers nothing to its other networks unless its own root agrees.
+    tokyo.operator.ok(&["policy", "allow", "--to", SERVER_NET]).unwrap();
     let added = london.run_line(&format!("{network} --wait"), "");
     assert!(added.stderr.contains("Service london-to-tokyo created."), "{added:?}");
     assert_eq!(added.ok().unwrap(), "Route added successfully: ID=1, Priority=100\n");

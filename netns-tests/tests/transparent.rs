@@ -67,7 +67,7 @@ fn the_server_sees_the_client_address_and_the_target_host_is_restored() {
 
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     // IP forwarding stays enabled, because other programs may rely on it by now.
-    let back = || (settings(tokyo) == are("1", "1")).then_some(());
+    let back = || (settings(tokyo) == are("0", "1")).then_some(());
     wait("the settings are restored", back);
 
     // After a crash, the agent still knows the original setting, and restores it at the next clean shutdown.

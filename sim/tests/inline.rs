@@ -27,7 +27,7 @@ fn form(seed: u64) -> Cluster {
             op.join(host, invited["invitation"].as_str().unwrap()).await.expect(201);
         }
         for host in SERVERS {
-            op.put(host, "/v1/site", json!({"inline": true})).await.expect(200);
+            op.put(host, "/v1/site", json!({"inline": true, "managed": true})).await.expect(200);
         }
     });
     cluster.run_for(15 * SECOND);

@@ -1,10 +1,14 @@
 //! The differences that docs/guide/limits.md lists. Each is recognised as narrowly as possible, so that it hides no other.
 
-use super::client::Kind;
-use super::flow::Outcome::{self, Answered, Dropped, Failed, Opened, OpenedThenReset};
-use super::flow::Probe;
-use super::generator::Settings;
-use super::plan::{DEAD_HOST, DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
+use super::{
+    client::Kind,
+    flow::{
+        Outcome::{self, Answered, Dropped, Failed, OpenedThenReset},
+        Probe,
+    },
+    generator::Settings,
+    plan::{DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port},
+};
 
 /// What has happened before a probe, as far as a known difference depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,14 +74,6 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "A first connection to a closed port or a dead host can open, and is then reset.",
-        explains: |d| {
-            d.situation == Situation::FirstAttempt
-                && ([port::CLOSED, port::FORWARDED].contains(&d.probe.port) || d.probe.to == DEAD_HOST)
-                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset))
-        },
-    },
-    Known {
         row: "The source peer's `forward` rules see only a few segments of a TCP connection.",
         explains: |d| {
             (d.situation == Situation::ReplyBlocked || d.probe.port == port::WITH_QUOTA)
@@ -86,11 +82,11 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "A TCP connection that the target peer's firewall stops can open first, or get another error.",
+        row: "A TCP connection that the target peer's firewall stops can get another error.",
         explains: |d| {
             [port::BLOCKED_AT_FAR_END, port::FILTERED_AT_FAR_END].contains(&d.probe.port)
                 && d.is_tcp()
-                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)) | (Dropped, Opened))
+                && matches!((d.plain, d.arctic), (Failed(_), Failed(_)))
         },
     },
     Known {
@@ -143,7 +139,7 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "A TCP connection loses its DSCP.",
+        row: "A TCP connection keeps only the DSCP of its SYN.",
         explains: |d| {
             d.probe.port == port::WITH_DSCP
                 && d.is_tcp()

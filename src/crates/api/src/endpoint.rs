@@ -210,9 +210,12 @@ impl Endpoint {
     pub(super) fn is_write(&self) -> bool {
         self.is_for_operators() && self.method != Method::GET && !self.is_read_only
     }
-    /// Returns whether a request changes the host that serves it. Measurements and the cluster lock do not.
+    /// Returns whether a request changes the host that serves it. Measurements and the cluster lock do not, and every
+    /// administrator must be able to withdraw a secret that the whole cluster accepts.
     pub(super) fn changes_host(&self) -> bool {
-        let is_passing = self.method == Method::POST || self.access == Access::WriterOrForwarded;
-        self.is_write() && !(self.group == EndpointGroup::Read && is_passing)
+        let is_passing =
+            self.method == Method::POST && !self.is_cluster_wide || self.access == Access::WriterOrForwarded;
+        let withdraws_secret = self.access == Access::ScopedOrForwarded(Scope::CredentialsWrite);
+        self.is_write() && !withdraws_secret && !(self.group == EndpointGroup::Read && is_passing)
     }
 }

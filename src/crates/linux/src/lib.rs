@@ -376,6 +376,11 @@ impl Kernel for LinuxKernel {
         Box::pin(async { reinject::is_permitted() })
     }
 
+    fn end_forwarding(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        let sysctls = self.sysctls.clone();
+        self.run("turning IP forwarding off", move |_| lock(&sysctls).end_forwarding())
+    }
+
     fn set_forwarding(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
         let sysctls = self.sysctls.clone();
         self.run("configuring IP forwarding", move |_| {

@@ -137,6 +137,12 @@ impl Desired {
         self.classes = ClassTable::new(self.services.iter().filter(|s| s.body.has_end(local)), options);
     }
 
+    /// Returns whether this host has a service other than those between inline servers.
+    pub(super) fn is_routing(&self) -> bool {
+        let is_own = |service: &&Service| self.local.is_some_and(|local| service.body.has_end(local));
+        self.services.iter().filter(is_own).any(|service| !is_inline_service(&service.body))
+    }
+
     /// Returns whether this host has agreed to deliver anything that a peer routes to it.
     fn may_deliver_for(&self, peer: PeerId) -> bool {
         self.limits.has_widening_policy(self.policy.as_deref()) || self.limits.consent.covers_anything_of(peer)

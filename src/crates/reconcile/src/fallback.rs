@@ -7,9 +7,11 @@ use super::{
 };
 use arctic_core::{
     model::{Route, Service, is_inline_service},
-    routing::{CompiledRoute, Fallback, FallbackFacts, PlainRoutes, is_default_route, private_ranges, sort_routes},
+    routing::{
+        CompiledRoute, Fallback, FallbackFacts, PlainRoutes, is_default_route, overlap, private_ranges, sort_routes,
+    },
 };
-use arctic_host::kernel::{Capture, Kernel, KernelError};
+use arctic_host::kernel::{Capture, Kernel, KernelError, Selector};
 use arctic_store::allowed_to_block;
 use ipnet::IpNet;
 
@@ -36,7 +38,8 @@ impl Desired {
 
 /// Returns the parts of this host's routes that are held while nothing carries them, most preferred first.
 pub(super) fn holds(desired: &Desired, routes: &PlainRoutes) -> Vec<Capture> {
-    let direct = desired.direct_routes.iter().filter_map(|(selector, _)| selector.dest).collect();
+    let selectors = desired.direct_routes.iter().map(|(selector, _)| selector);
+    let direct = selectors.filter(|selector| is_whole(selector)).filter_map(|selector| selector.dest).collect();
     let facts = FallbackFacts { routes, proofs: &desired.proofs, inherited: &desired.inherited, direct };
 
     let mut held = vec![];
@@ -52,6 +55,19 @@ pub(super) fn holds(desired: &Desired, routes: &PlainRoutes) -> Vec<Capture> {
     }
     sort_routes(&mut held);
     held.iter().map(|route| marked(route, 0)).chain(desired.saved_holds.iter().cloned()).collect()
+}
+
+/// Returns the direct routes that take only some clients or ports from a hold.
+pub(super) fn unheld(desired: &Desired, holds: &[Capture]) -> Vec<Selector> {
+    let is_within = |dest: IpNet| {
+        !is_default_route(dest) && holds.iter().filter_map(|hold| hold.dest).any(|held| overlap(held, dest))
+    };
+    let selectors = desired.direct_routes.iter().map(|(selector, _)| selector);
+    selectors.filter(|selector| !is_whole(selector) && selector.dest.is_some_and(is_within)).cloned().collect()
+}
+
+fn is_whole(selector: &Selector) -> bool {
+    selector.source.is_none() && selector.ports.is_any()
 }
 
 /// Returns the private networks that peers route to this host, and that its default route would send to its provider. What the

@@ -199,7 +199,10 @@ impl Firewall {
         let has_aliases =
             is_target && kernel.read_flows(bindings::from_aliases()).await.is_ok_and(|flows| !flows.is_empty());
 
-        let kept = |applied: Ruleset| (has_aliases || applied.has_lock()).then(|| applied.without_agent());
+        // IP forwarding stays on, because the traffic that falls back needs it.
+        let kept = |applied: Ruleset| {
+            (has_aliases || applied.has_lock() || !applied.closed_uplinks.is_empty()).then(|| applied.without_agent())
+        };
         match std::mem::take(self).applied.map(kept) {
             Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,
             // This process has written no rules, so it keeps any fail-closed rules from the boot or an earlier agent.

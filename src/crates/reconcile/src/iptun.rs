@@ -73,7 +73,7 @@ impl IpTunnel {
     }
 
     /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise
-    /// releases it. Returns how the tunnel has changed since the last call.
+    /// stops enforcing it. Returns how the tunnel has changed since the last call.
     pub(crate) async fn apply(
         &mut self,
         kernel: &dyn Kernel,

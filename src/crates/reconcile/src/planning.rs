@@ -22,7 +22,9 @@ use arctic_core::{
 };
 use arctic_host::{
     env::TunnelState,
-    kernel::{Capture, Exceptions, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel},
+    kernel::{
+        Capture, ClosedUplink, Exceptions, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel,
+    },
 };
 use std::collections::BTreeSet;
 
@@ -158,6 +160,8 @@ fn ruleset(
     let marks = captures.iter().map(|capture| capture.mark);
     let may_have_lost_device = entry.device.is_none() && forwarding.ip_tunnel;
     let holds = fallback::holds(&observed.desired, &observed.plain_routes);
+    let needs_forwarding = entry.device.is_some() || may_have_lost_device;
+    let is_closed = |uplink: &&ClosedUplink| needs_forwarding || surroundings.forwarded.contains(&uplink.family);
 
     Ruleset {
         place: neighbours::place_for(mask, !guards.is_empty() || !holds.is_empty(), neighbours),
@@ -172,11 +176,8 @@ fn ruleset(
         public_addresses: surroundings.public_addresses.clone(),
         has_flowtable: surroundings.has_flowtable,
         public_uplinks: surroundings.public_uplinks.clone(),
-        closed_uplinks: if entry.device.is_some() || may_have_lost_device {
-            surroundings.closed_uplinks.clone()
-        } else {
-            vec![]
-        },
+        closed_uplinks: surroundings.closed_uplinks.iter().filter(is_closed).cloned().collect(),
+        unheld: fallback::unheld(&observed.desired, &holds),
 
         has_labels: features.has_labels,
         can_count: features.can_count == Some(true),

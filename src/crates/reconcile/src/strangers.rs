@@ -37,8 +37,12 @@ pub fn public_uplinks(gateway: &Gateway, offers: &[IpNet]) -> Vec<PublicUplink> 
 pub(super) fn closed_uplinks(gateway: &Gateway, forwarding: &IpForwarding) -> Vec<ClosedUplink> {
     let mut closed = vec![];
     for &family in forwarding.off.union(&forwarding.turned_on) {
-        let is_earlier =
-            |link: &&Attachment| forwarding.off.contains(&family) || forwarding.earlier_links.contains(&link.id.1);
+        // The software behind a later virtual interface would have turned forwarding on itself.
+        let is_earlier = |link: &&Attachment| {
+            link.role != Role::Virtual
+                || forwarding.off.contains(&family)
+                || forwarding.earlier_links.contains(&link.id.1)
+        };
         let has_family = |link: &&Attachment| networks_of(link, family).next().is_some();
 
         for uplink in gateway.with_role(Role::Uplink).filter(has_family) {

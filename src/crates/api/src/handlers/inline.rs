@@ -89,7 +89,11 @@ impl InlineChange {
                     .site
                     .advertise
                     .retain(|offer| !is_single_address(*offer) || !own_addresses.contains(&offer.addr()));
-                record.keep_addresses &= !(had_offers && record.site.advertise.is_empty());
+                if had_offers && record.site.advertise.is_empty() {
+                    // Accepted offers would let another member route this server's traffic.
+                    (record.keep_addresses, record.site.accept_routes, record.options.fail_closed) =
+                        (false, false, false);
+                }
                 record.inline = Some(settings);
             }
         }

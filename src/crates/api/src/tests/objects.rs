@@ -201,7 +201,8 @@ async fn routes_are_added_all_or_none_and_deleted_one_by_one() {
     let add = async |routes: Value| agent.caller.post(&path, json!({ "routes": routes })).await;
     let full = json!({"source_cidr": "10.0.0.0/8", "dest_cidr": "192.168.100.0/24", "priority": 100});
     let added = add(json!([full, {"dest_cidr": "10.9.0.0/16"}, {"source_cidr": "10.8.0.0/16"}])).await.expect(201);
-    assert_eq!(added, json!({"route_ids": [1, 2, 3], "count": 3}));
+    assert_eq!((&added["route_ids"], &added["count"]), (&json!([1, 2, 3]), &json!(3)));
+    assert!(added["notes"][0].as_str().unwrap().contains("it is held"), "{added}");
     let listed = agent.caller.get(&path).await.expect(200);
     let ids: Vec<_> = listed["routes"].as_array().unwrap().iter().map(|r| r["id"].as_u64().unwrap()).collect();
     assert_eq!(ids, [1, 3, 2]);

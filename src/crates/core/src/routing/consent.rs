@@ -6,6 +6,7 @@ use crate::{
     wire::record::SiteRecord,
 };
 use ipnet::IpNet;
+use std::collections::BTreeSet;
 
 /// Completes a sentence about a host that delivers nothing.
 pub const NOTHING_AGREED: &str = "has agreed to deliver nothing that other members route to it; to change that, run `arctic \
@@ -35,6 +36,12 @@ impl Consent {
 
     pub fn offers(&self) -> &[IpNet] {
         &self.offers
+    }
+
+    /// Returns the networks to which the host has agreed by an offer or an inherited route.
+    pub fn networks(&self) -> Vec<IpNet> {
+        let inherited = self.inherited.iter().filter_map(|(_, dest, _)| *dest);
+        BTreeSet::from_iter(self.offers.iter().copied().chain(inherited)).into_iter().collect()
     }
 
     /// Adds the routes to `host` that `inherited` lists.

@@ -109,7 +109,8 @@ impl PlainRoutes {
         let is_public = outer().any(|own| is_routable_host(own.addr())) && !outer().any(|own| is_private(own.addr()));
         let has_inner_part = self.inner.iter().any(|net| overlap(*net, dest));
         // Otherwise the network can only lie behind the default router, as it does in a cloud.
-        let leads_to_provider = !leads_into_site && (has_inner_part || is_public && !is_inherited);
+        let leads_to_provider =
+            !leads_into_site && if is_inherited { has_inner_part && is_public } else { has_inner_part || is_public };
         if leads_to_provider { self.unrouted(dest, deliverable) } else { vec![] }
     }
 }
@@ -123,7 +124,7 @@ pub struct FallbackFacts<'a> {
     pub routes: &'a PlainRoutes,
     pub proofs: &'a Proofs,
     pub inherited: &'a Inherited,
-    /// The destinations of the host's direct routes, for which its operator vouches.
+    /// The destinations of the host's direct routes for all clients and ports, for which its operator vouches.
     pub direct: Vec<IpNet>,
 }
 

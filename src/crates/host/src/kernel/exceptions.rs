@@ -52,7 +52,7 @@ impl Selector {
     }
 
     /// Returns the conditions of each rule that the selector needs.
-    fn conditions(&self, mask: MarkMask) -> Vec<Vec<Match>> {
+    pub(super) fn conditions(&self, mask: MarkMask) -> Vec<Vec<Match>> {
         let mut all = Vec::from_iter(self.interface.clone().map(Match::EnteredBy));
         all.extend(self.mark.map(|(value, mask)| Match::Mark { value, mask }));
         if !all.is_empty() {

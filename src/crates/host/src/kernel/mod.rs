@@ -59,7 +59,8 @@ pub use program::{
 };
 pub use ruleset::{
     ANSWERS_GROUP, AS_PACKETS_FOR, Capture, ClosedUplink, DECLINING_PRIORITY, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY,
-    PeerSocket, PublicUplink, Ruleset, TABLE_TCP, TABLE_TUNNEL, Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,
+    PeerSocket, PublicUplink, Ruleset, TABLE_TCP, TABLE_TUNNEL, TRACED_PRIORITY, Tunnel, VOUCHED_FOR,
+    VOUCHING_PRIORITY,
 };
 pub use sample::{DropPoint, Obstacle, Sample, SampleStage};
 pub use setting::{HostSetting, IpForwarding, SettingsChange};
@@ -117,10 +118,13 @@ pub trait Kernel: Send + Sync {
     /// have been applied, so the caller must retry.
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>>;
 
-    /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise turns off what Arctic has
-    /// turned on, unless another program may rely on it by now (dataplane.md §3). Returns
+    /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise leaves it as it is. Returns
     /// whether any sysctl was changed. It also applies or restores the settings that `entry` needs.
     fn set_forwarding(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>>;
+
+    /// Turns off the IP forwarding that Arctic has turned on, unless a setting needs it or another program may rely on it
+    /// by now (dataplane.md §3).
+    fn end_forwarding(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Creates or updates a service's link so that it matches `interface` exactly. A new link or address is announced
     /// to the neighbours. Fails with `EEXIST` if another program's link has the same name. After an error some changes

@@ -240,20 +240,17 @@ impl Sysctls {
             self.changed.remove(&key);
             self.save();
         }
-        if self.needed.contains_key(&NeededBy::Tunnel) {
-            result = result.and(self.end_forwarding(&wanted, &mut change));
-        }
         result.map(|()| change)
     }
 
     /// Turns off the forwarding that Arctic has turned on and no longer wants, unless something else may rely on it by now.
-    fn end_forwarding(&mut self, wanted: &BTreeSet<String>, change: &mut SettingsChange) -> Result<(), KernelError> {
-        for key in &self.turned_on - wanted {
+    pub(crate) fn end_forwarding(&mut self) -> Result<(), KernelError> {
+        for key in &self.turned_on - &self.wanted().iter().map(HostSetting::key).collect() {
             match forwarding::other_user(&key, &self.earlier_links) {
                 Some(user) => tracing::debug!("leaving {key} at 1, because {user} may rely on it"),
                 None => {
                     write(&key, 0)?;
-                    change.restored.push(format!("{key} = 0"));
+                    tracing::info!("turned off IP forwarding ({key} = 0) because no service needs it");
                     self.turned_on.remove(&key);
                     self.save();
                 }

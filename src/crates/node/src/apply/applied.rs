@@ -82,8 +82,7 @@ impl ApplyProgress {
             };
             if !settings.is_empty() {
                 notices.push(format!(
-                    "this service turns on IP forwarding on {} ({}). That host will route packets between \
-                         its networks unless its firewall drops them. Run `arctic doctor` on that host to check.",
+                    "this service turns on IP forwarding on {} ({}). The neighbours on its uplinks cannot use that.",
                     peer.display_name(),
                     settings.join(", ")
                 ));

@@ -102,7 +102,9 @@ impl Stored {
     fn facts<'a>(&'a self, routes: &'a PlainRoutes) -> FallbackFacts<'a> {
         let direct = self.services.iter().flat_map(|service| {
             let routes = service.body.routes.iter().filter(|route| service.options.is(route.id, RouteKind::Direct));
-            routes.filter_map(|route| route.dest_cidr)
+            routes
+                .filter(|route| route.source_cidr.is_none() && route.ports.is_any())
+                .filter_map(|route| route.dest_cidr)
         });
         FallbackFacts { routes, proofs: &self.proofs, inherited: &self.inherited, direct: direct.collect() }
     }

@@ -61,8 +61,8 @@ pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(
     let tables = kernel.remove_tables().await;
     let interfaces = remove_interfaces(kernel).await;
     let settings = kernel.set_host_settings(&BTreeSet::new()).await;
-    let forwarding = kernel.set_forwarding(false, Default::default()).await;
-    tables.and(policy.map(drop)).and(interfaces).and(settings.map(drop)).and(forwarding.map(drop))
+    let forwarding = kernel.set_forwarding(false, Default::default()).await.and(kernel.end_forwarding().await);
+    tables.and(policy.map(drop)).and(interfaces).and(settings.map(drop)).and(forwarding)
 }
 
 /// Runs the reconcilers and the engines, and cleans up their kernel state when the agent exits. Leaving the cluster

@@ -12,7 +12,7 @@ use super::{
     strangers,
 };
 use arctic_core::{
-    model::{CollectMap, Finding, is_inline_service, shell_word},
+    model::{CollectMap, Finding, shell_word},
     routing::is_default_route,
 };
 use arctic_host::kernel::{
@@ -53,6 +53,8 @@ pub(super) struct Surroundings {
     pub has_flowtable: bool,
     pub public_uplinks: Vec<PublicUplink>,
     pub closed_uplinks: Vec<ClosedUplink>,
+    /// The families for which Arctic has turned forwarding on.
+    pub forwarded: BTreeSet<Family>,
 }
 
 /// The parts of the desired state that decide which [`Surroundings`] matter.
@@ -68,8 +70,7 @@ pub(super) struct SurroundingsQuery {
 impl SurroundingsQuery {
     pub(crate) fn of(desired: &Desired) -> Self {
         let (uplinks, public_addresses) = (desired.uplinks.clone(), desired.public_addresses.clone());
-        let is_routing = desired.services.iter().any(|service| !is_inline_service(&service.body));
-        let offers = is_routing.then(|| desired.limits.consent.offers().to_vec());
+        let offers = desired.is_routing().then(|| desired.limits.consent.offers().to_vec());
         Self { has_default_routes: !desired.default_routes.is_empty(), offers, uplinks, public_addresses }
     }
 }
@@ -81,10 +82,12 @@ impl Surroundings {
             outer_packets: kernel.read_outer_packets().await?,
             ..Self::default()
         };
-        if let Some(offers) = &query.offers {
+        let forwarding = kernel.read_ip_forwarding().await?;
+        if query.offers.is_some() || !forwarding.turned_on.is_empty() {
             let gateway = Gateway::read(kernel, MarkMask::default()).await?;
-            found.public_uplinks = strangers::public_uplinks(&gateway, offers);
-            found.closed_uplinks = strangers::closed_uplinks(&gateway, &kernel.read_ip_forwarding().await?);
+            found.public_uplinks = strangers::public_uplinks(&gateway, query.offers.as_deref().unwrap_or_default());
+            found.closed_uplinks = strangers::closed_uplinks(&gateway, &forwarding);
+            found.forwarded = forwarding.turned_on;
             if query.has_default_routes {
                 found.routing = kernel.read_host_routing().await?;
                 found.client_networks = guests::client_networks(&gateway);

@@ -11,7 +11,7 @@ use crate::samples::stranger;
 use arctic_core::wire::ip::TCP;
 use arctic_host::kernel::{
     Action, Base, Chain, ChainKind, Family, FirewallObserver, Hook, KernelError, MarkMask, Match, ProbePacket, Rule,
-    Table, Tracer,
+    TRACED_PRIORITY, Table, Tracer,
 };
 use std::{net::IpAddr, time::Duration};
 use tokio::time::interval;
@@ -138,7 +138,10 @@ impl Subject {
                 "hide",
                 Hook::Prerouting,
                 PRIORITY_BEFORE_CAPTURE,
-                all(mark(self.mask.own()), "keep the capture rules off the probe"),
+                all(
+                    Action::Sequence(vec![mark(self.mask.own()), Action::SetPriority(TRACED_PRIORITY)]),
+                    "keep the capture rules off the probe",
+                ),
             ),
             chain("steer", Hook::Prerouting, i32::MAX, steering),
             chain("to_tunnel", self.hook(), i32::MAX - 2, vec![admitted]),

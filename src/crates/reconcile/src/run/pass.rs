@@ -96,6 +96,7 @@ impl<S: Source> Reconcile<S> {
         let outcome = self.apply(&plan).await;
         self.note_repairs(&outcome, before.as_ref(), intact).await;
         self.note_new_rules(&plan, before.as_ref()).await;
+        self.end_unneeded_forwarding().await;
 
         let has_rules = outcome.rules.is_ok();
         let written = outcome.rules.and(outcome.routes);
@@ -183,6 +184,13 @@ impl<S: Source> Reconcile<S> {
             }
         }
         outcome
+    }
+
+    async fn end_unneeded_forwarding(&mut self) {
+        let is_unneeded = !self.observed.surroundings.forwarded.is_empty() && !self.observed.desired.is_routing();
+        if is_unneeded && let Err(e) = self.kernel.end_forwarding().await {
+            self.reports.iptun.warn(&e.to_string());
+        }
     }
 
     pub(super) fn configure_engines(&self, mut forwarding: Forwarding) -> Option<Published> {

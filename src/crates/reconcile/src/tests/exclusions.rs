@@ -44,8 +44,9 @@ fn exclusions_win_over_every_route() {
         Packet { opening: false, connection_mark: Some(!MarkMask::default().bits()), ..captured.clone() },
         Packet { opening: false, connection_mark: Some(MarkMask::default().service(2)), ..captured.clone() },
         Packet { opening: false, connection_mark: None, ..captured.clone() },
-        Packet { mark: MarkMask::default().own() | 5, ..captured.clone() },
     ];
+    let with_own_mark = Packet { mark: MarkMask::default().own() | 5, ..captured.clone() };
+    assert!(matches!(verdict(&with_own_mark), Verdict::Captured { .. }), "the fwmark alone exempts nothing");
     for packet in excluded {
         assert!(matches!(verdict(&packet), Verdict::Excluded(_)), "{packet:?}");
         assert!(matches!(verdict(&entered(packet.clone())), Verdict::Excluded(_)), "{packet:?}");

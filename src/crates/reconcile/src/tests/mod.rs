@@ -118,6 +118,17 @@ fn compiled(desired: &Desired) -> Compiled {
     compile(desired, MarkMask::default(), listening(), &mut Marks::default())
 }
 
+/// Returns the rules that the reconcilers install on a fake kernel, which has no route of its own.
+fn installed(desired: &Desired) -> Ruleset {
+    let mut compiled = compiled(desired);
+    crate::tcp_packets::complete(&mut compiled, desired, true);
+    Ruleset {
+        holds: crate::fallback::holds(desired, &Default::default()),
+        carries_tcp_packets: compiled.forwarding.carries_tcp_packets,
+        ..compiled.routes.on_bare_host()
+    }
+}
+
 fn view() -> HostView {
     HostView { listener_v4: true, listener_v6: true, alive: true, ..HostView::default() }
 }
@@ -393,7 +404,7 @@ impl Running {
     async fn in_sync(&mut self, with: &Desired) {
         let revision = with.revision;
         self.wait("in sync", |s| s.applied_revision == revision && is_ready(&s.firewall)).await;
-        let ruleset = compiled(with).routes.on_bare_host();
+        let ruleset = installed(with);
         let owned = self.kernel.read_owned().await.unwrap();
         assert_eq!(owned.tables, Some(self.fingerprint(&ruleset)));
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
@@ -682,7 +693,7 @@ async fn any_sequence_of_faults_ends_in_sync() {
         }
         let last = running.input.borrow().clone().unwrap();
         timeout(Duration::from_secs(5), async {
-            let ruleset = compiled(&last).routes.on_bare_host();
+            let ruleset = installed(&last);
             let expected = running.kernel.fingerprint(&Ruleset { highest_mark, has_labels: true, ..ruleset.clone() });
             let policy = PolicyRouting::needed_by(&ruleset).items;
             loop {

@@ -77,13 +77,13 @@ async fn a_missing_kernel_expression_disables_only_the_traffic_that_needs_it() {
 
 #[tokio::test(start_paused = true)]
 async fn policy_rules_go_before_foreign_rules_or_the_conflict_is_reported() {
-    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     for (others, place) in [(vec![rule(9999)], 9998), (vec![rule(9999), rule(9990)], 9989), (vec![], 10_000)] {
         running.kernel.set_neighbours(Neighbours { rules: others, ..Neighbours::default() });
         running.wait("the new rule priority", |s| s.ruleset.place == place).await;
-        let ruleset = Ruleset { place, ..compiled(&first).routes.on_bare_host() };
+        let ruleset = Ruleset { place, ..installed(&first) };
         let owned = running.kernel.read_owned().await.unwrap();
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
     }

@@ -58,7 +58,7 @@ async fn edits_of_tables_and_policy_are_repaired_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn our_policy_rules_move_ahead_of_a_new_foreign_rule_at_once() {
-    let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
+    let mut running = settled(at_revision(1, vec![outgoing(10, "203.0.113.0/24")])).await;
     running.kernel.set_neighbours(Neighbours { rules: vec![rule(9999)], ..Neighbours::default() });
     assert_within(AT_ONCE, &mut running, "the move", |s| s.ruleset.place == 9998).await;
 }

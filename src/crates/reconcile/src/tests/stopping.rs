@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_removes_or_keeps_the_kernel_state_as_configured() {
     for clear in [true, false] {
-        let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+        let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
         let mut running = Running::start(first.clone(), Duration::from_secs(60), clear);
         running.in_sync(&first).await;
         running.stop.cancel();
@@ -17,7 +17,7 @@ async fn a_shutdown_removes_or_keeps_the_kernel_state_as_configured() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_removes_the_policy_rules_before_the_tables() {
-    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     running.kernel.take_operations();
@@ -30,7 +30,7 @@ async fn a_stop_removes_the_policy_rules_before_the_tables() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_leaves_the_guards_of_a_service_that_has_only_just_been_stored() {
-    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     let mut second = Desired { revision: 2, ..first };
@@ -38,6 +38,6 @@ async fn a_stop_leaves_the_guards_of_a_service_that_has_only_just_been_stored() 
     running.set(&second);
     running.stop.cancel();
     running.task.await.unwrap();
-    let guards = Ruleset { has_labels: true, ..compiled(&second).routes.on_bare_host() }.guards_alone().unwrap();
+    let guards = Ruleset { has_labels: true, ..installed(&second) }.guards_alone().unwrap();
     assert_eq!(running.kernel.read_owned().await.unwrap().tables, Some(running.kernel.fingerprint(&guards)));
 }

@@ -14,7 +14,7 @@ use arctic_api_types::responses::{self, PolicyRule, RuleNotes, Site};
 use arctic_cluster::{membership::published_policy, policy::removed_rules};
 use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations::version_of};
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
-use arctic_node::{NewEvent, PolicyChange, RemovedRules, RuleContext, publish_policy};
+use arctic_node::{NewEvent, PolicyChange, RemovedRules, RuleContext, first_policy_warning, publish_policy};
 use arctic_store::{Editor, StoreError, names_of};
 use edit::Edit;
 use hyper::header::{ETAG, HeaderValue};
@@ -45,13 +45,15 @@ pub(crate) async fn put(r: Request) -> ApiResult {
     let written = transaction::write(&r, move |tx| {
         let old = tx.policy_in_force(own)?;
         let edited = edit.apply(tx, old.clone())?;
+        let first = edited.0.as_ref().filter(|_| old.is_none());
+        let narrowed = first.map(|policy| first_policy_warning(tx, own, policy)).transpose()?.flatten();
         let old = old.unwrap_or_default();
         let removed = removed_rules(&old, edited.0.as_ref()).into_iter().map(|rule| old.text_of(rule)).collect();
         tx.set_policy(edited.0.as_ref())?;
         publish_policy(tx, &author).map_err(not_stored)?;
-        Ok((edited, removed, tx.peer(own)?.map(|row| row.display_name())))
+        Ok((edited, removed, narrowed, tx.peer(own)?.map(|row| row.display_name())))
     });
-    let ((policy, intent, summary), removed, name) = written.await?;
+    let ((policy, intent, summary), removed, narrowed, name) = written.await?;
     if !r.dry_run {
         r.node().cluster().sites.save_guards();
         let change = PolicyChange {
@@ -65,8 +67,8 @@ pub(crate) async fn put(r: Request) -> ApiResult {
         r.node().events().record(&[NewEvent::PolicyChanged(change)], r.now());
     }
     let late = enforce(&r).await;
-    wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice.into_iter().chain(late)), Some(intent))
-        .await
+    let notices = notice.into_iter().chain(narrowed).chain(late);
+    wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notices), Some(intent)).await
 }
 
 pub(crate) async fn put_of_cluster(r: Request) -> ApiResult {

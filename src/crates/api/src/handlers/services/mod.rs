@@ -144,7 +144,6 @@ fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &
 pub(crate) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
     let settings = read_change(&r.body)?;
-    let fail_open = settings.fail_open;
     let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
@@ -172,7 +171,7 @@ pub(crate) async fn update(r: Request) -> ApiResult {
     });
     let updated = updated.await?;
     let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
-    let notices = class_notice(&r, &updated)?.into_iter().chain(options::idle_fail_open(&updated.body, fail_open));
+    let notices = class_notice(&r, &updated)?;
     finish(&r, with_notices(answer, notices), &updated).await
 }
 

@@ -6,10 +6,7 @@ use crate::{
 };
 use arctic_api_types::responses::Notices;
 use arctic_cluster::license::{IP_TUNNEL, KCP, LicenseDocument};
-use arctic_core::{
-    model::{Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word},
-    routing::is_default_route,
-};
+use arctic_core::model::{Refused, Service, ServiceRecord, Transport, shell_word};
 
 pub(crate) fn check_options(record: &ServiceRecord) -> Result<(), Refused> {
     let ServiceRecord { service: Service { body, .. }, options } = record;
@@ -27,12 +24,6 @@ pub(crate) fn check_tcp_as_packets(
         license.check_feature(IP_TUNNEL)?;
     }
     Ok(())
-}
-
-pub(super) fn idle_fail_open(body: &ServiceBody, fail_open: Option<bool>) -> Option<String> {
-    let is_idle =
-        fail_open == Some(true) && !body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route));
-    is_idle.then(|| format!("only a route for everything fails open, and service {} has none", body.name))
 }
 
 /// Returns a notice if TCP connections have a class but never use `kcp`.

@@ -98,8 +98,8 @@ pub enum Command {
     Up(UpArgs),
     /// Pause this host's routes until `arctic up`
     ///
-    /// The pause outlasts a reboot. New flows take plain routing, and proxied connections run to their end. All traffic of
-    /// fail-closed services is dropped. The host stays a member, can be managed, and still delivers the traffic of its peers.
+    /// The pause outlasts a reboot. New flows take plain routing where that can deliver them, and proxied connections run to
+    /// their end. All traffic of fail-closed services is dropped. The host stays a member, can be managed, and still delivers the traffic of its peers.
     Down,
     /// Give a new agent its license, and save the credential that it returns
     Bootstrap(BootstrapArgs),

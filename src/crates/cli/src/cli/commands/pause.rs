@@ -92,7 +92,7 @@ fn request(is_paused: bool, service: Option<&str>) -> ApiRequest {
 
 fn explain_traffic(session: &CliSession, blocked: &[String]) {
     session.log.hint(&match blocked {
-        [] => "New flows take plain routing, unless another route covers them.".to_owned(),
+        [] => "New flows take plain routing, unless they are held or another route covers them.".to_owned(),
         _ => format!("The traffic of these fail-closed services is dropped: {}.", blocked.join(", ")),
     });
 }

@@ -1,7 +1,7 @@
 //! The rules for traffic that is never captured (dataplane.md §8). An exclusion gets a rule only if some route covers it.
 
 use super::{
-    PeerSocket, Ruleset,
+    Capture, PeerSocket, Ruleset,
     draft::{accept, goto, rules},
     marks::IS_TCP,
 };
@@ -100,8 +100,8 @@ impl Ruleset {
         ]
     }
 
-    /// Untracked TCP travels as packets. Only its ports can show the replies to a connection that has come by plain routing. A target
-    /// peer does not look for those, because they may as well belong to a connection that it has delivered.
+    /// Untracked TCP travels as packets. Only its ports can show the replies to a connection that has come by plain routing. At a target
+    /// peer, they may as well belong to one that it has delivered, so it looks for them only if a route covers the Internet.
     fn plain_untracked(&self) -> Vec<Rule> {
         if !self.has_tcp_packets() {
             return rules![accept(
@@ -120,7 +120,7 @@ impl Ruleset {
             ];
             accept(ports, "do not capture untracked segments whose ports suggest a reply from a server")
         };
-        match self.is_target {
+        match self.is_target && !self.captures.iter().any(Capture::is_for_everything) {
             true => rules![goto([Match::Untracked], "exclusions")],
             false => rules![[FIRST_EPHEMERAL_PORT, FIRST_USER_PORT].map(from_below)],
         }

@@ -54,6 +54,7 @@ impl Ruleset {
         let has_way =
             [self.has_mark(self.mask.own()), Match::DestNotForwarded].into_iter().chain(self.captured_marks());
         let delivered = |family| Some([self.leaves_tunnel()?, Match::SourceOutside(onward_network(family))]);
+        let direct = self.unheld.iter().flat_map(|selector| selector.conditions(self.mask));
 
         let (whole, partial): (Vec<Capture>, Vec<Capture>) =
             self.holds.iter().cloned().partition(|hold| hold.source.is_none() && hold.ports.is_any());
@@ -81,6 +82,7 @@ impl Ruleset {
                 .into_iter()
                 .filter_map(delivered)
                 .map(|from_tunnel| go_back(from_tunnel, "do not hold a delivery")),
+            direct.map(|direct| go_back(direct, "do not hold the traffic of a direct route")),
             of_whole,
             table.include(compile("held_", &partial, &hold, shape)),
         ]

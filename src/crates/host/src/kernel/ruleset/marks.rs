@@ -8,10 +8,11 @@
 //! one. Conntrack also reuses the entry of a connection that was reset, whose labels no rule can remove. The agent deletes it.
 
 use super::{
-    LOOPBACK, Ruleset, VOUCHING_PRIORITY,
+    LOOPBACK, Ruleset, TRACED_PRIORITY, VOUCHING_PRIORITY,
     draft::{Draft, accept, go_back, goto, in_both_families, jump, rule, rules},
     gauges::{self, Place},
     priority,
+    trials::ON_TRIAL,
 };
 use crate::kernel::{
     Action, Capture, ChainKind, Elements, Expression, Hook, Label, Match, Rule, Shape, alias_network,
@@ -155,6 +156,8 @@ impl Ruleset {
         let judging = rules![
             go_back([self.has_own_socket()], "the packet is the agent's"),
             self.all_outer_packets().map(|outer| go_back(outer, "the packet belongs to a line")),
+            self.has_trials().then(|| go_back(ON_TRIAL, "the packet is on trial")),
+            go_back([Match::Priority(TRACED_PRIORITY)], "the packet is a probe of the agent"),
             rule([], [self.mark(0)], "remove an fwmark that the packet has only inherited"),
         ];
         table.chain("own_mark", judging);

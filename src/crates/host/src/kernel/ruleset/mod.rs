@@ -33,12 +33,13 @@ pub use marks::REOPENED_GROUP;
 pub use strangers::{ClosedUplink, PublicUplink};
 pub use tables::RENEWING_PRIORITY;
 pub use tcp_arriving::JUDGED_FOR;
-pub(super) use tcp_arriving::TRACED_PRIORITY;
+pub use tcp_arriving::TRACED_PRIORITY;
 pub use tcp_output::REINJECTED_PRIORITY;
 pub use tcp_packets::AS_PACKETS_FOR;
 pub use trials::TRIALS_GROUP;
 
 use super::{Action, Exceptions, Expression, Family, MarkMask, OuterPackets, POLICY_PLACES};
+use crate::kernel::Selector;
 use arctic_core::model::{Ports, RouteId, ServiceId};
 use ipnet::IpNet;
 use std::{
@@ -254,6 +255,8 @@ pub struct Ruleset {
     pub unrouted: Vec<IpNet>,
     pub public_uplinks: Vec<PublicUplink>,
     pub closed_uplinks: Vec<ClosedUplink>,
+    /// The direct routes for certain clients or ports, which make an exception to the holds.
+    pub unheld: Vec<Selector>,
     /// The networks to which the host is directly attached. Traffic to one of them is captured only by a route whose
     /// destination lies within that network, or if it arrives on a service interface.
     pub own_networks: BTreeSet<IpNet>,
@@ -320,6 +323,7 @@ impl Default for Ruleset {
             unrouted: vec![],
             public_uplinks: vec![],
             closed_uplinks: vec![],
+            unheld: vec![],
             carries_tcp_packets: false,
             own_networks: BTreeSet::new(),
             tunnel: None,
@@ -367,6 +371,8 @@ impl Ruleset {
     pub fn without_agent(&self) -> Self {
         Self {
             holds: self.holds.clone(),
+            unheld: self.unheld.clone(),
+            closed_uplinks: self.closed_uplinks.clone(),
             mask: self.mask,
             peers: self.peers.clone(),
             guards: self.guards.clone(),

@@ -22,7 +22,7 @@ use std::{net::SocketAddr, time::Duration};
 /// How long a client's segments go straight to the proxy after one of them has passed the forward chains.
 pub const JUDGED_FOR: Duration = Duration::from_secs(1);
 /// The packet priority of a probe's segment that has no socket, and whose trace has already set its fwmark.
-pub(crate) const TRACED_PRIORITY: u32 = 0xa7cc_0000;
+pub const TRACED_PRIORITY: u32 = 0xa7cc_0000;
 /// The first request is taken to end within a client's initial window, which has ten segments after the handshake's two.
 const FIRST_PACKETS: u64 = 12;
 const FIRST_BYTES: u64 = 16 << 10;

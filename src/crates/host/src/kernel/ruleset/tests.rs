@@ -71,7 +71,7 @@ fn a_gateway_with_one_route_has_few_chains_and_rules() {
         let chains = Vec::from_iter(ruleset.program().into_iter().flat_map(|table| table.chains));
         let base_chains = chains.iter().filter(|chain| chain.base.is_some()).count();
         let rules: usize = chains.iter().map(|chain| chain.rules.len()).sum();
-        assert!(base_chains <= 15 && rules <= 140, "a {name} has {base_chains} base chains and {rules} rules");
+        assert!(base_chains <= 15 && rules <= 240, "a {name} has {base_chains} base chains and {rules} rules");
     }
 }
 

@@ -9,9 +9,9 @@ use super::{
     priority,
 };
 use crate::kernel::{
-    Action, ChainKind, Elements, Family, Hook, Match, Rule, Shape, alias_network,
+    Action, ChainKind, Elements, Family, Hook, Label, Match, Rule, Shape, alias_network,
     captures::{Take, compile},
-    onward_network,
+    onward_network, shared_alias,
 };
 use arctic_core::{
     model::Ports,
@@ -53,6 +53,7 @@ impl Ruleset {
         let in_input = priority::SRCNAT - priority::UNNAMED_DISTANCE;
         table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
         table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
+        table.chain("from_alias", self.translate_aliases());
         table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, rules![self.count_unjudged_deliveries()]);
     }
 
@@ -213,13 +214,23 @@ impl Ruleset {
                 "give packets that continue to another peer a source address of this host and a random port",
             )
         };
-        let delivered = |family| {
-            // `synproxy` sends a client's SYN again, from this host.
-            let from_alias = [Match::Source(alias_network(family)), Match::NotLeavingBy(LOOPBACK.to_owned())];
-            rule(from_alias, [Action::Masquerade], "give packets from the IP tunnel a source address of this host")
-        };
+        let delivered = |family| goto([Match::Source(alias_network(family))], "from_alias");
 
         rules![self.routed_families().map(onward), self.show_aliases(), in_both_families(delivered)]
+    }
+
+    /// Returns the rules for the first packet from an alias. This host sends one itself if the proxy dials, or if `synproxy`
+    /// repeats a client's SYN.
+    fn translate_aliases(&self) -> Vec<Rule> {
+        let masquerade =
+            |way| rule([way], [Action::Masquerade], "give packets from the IP tunnel a source address of this host");
+        let of_proxy = |family| accept([Match::Source(shared_alias(family).into())], "let the proxy keep its alias");
+        let repeated = rules![
+            in_both_families(of_proxy),
+            rule([IS_TCP], [Action::Label(Label::Packets)], "note that the connection is carried as packets"),
+            masquerade(Match::NotLeavingBy(LOOPBACK.to_owned())),
+        ];
+        rules![self.leaves_tunnel().map(masquerade), (self.is_target && self.has_tcp_packets()).then_some(repeated)]
     }
 
     /// Returns the rules for the clients of another server, to which the agent gives aliases from the onward half.

@@ -3,10 +3,11 @@
 use super::Sites;
 use arctic_cluster::membership::{published_policy, site_record};
 use arctic_core::{
-    model::{Family, Finding, PeerId, Service, shell_word},
-    routing::Consent,
+    model::{Family, Finding, PeerId, Policy, Service, shell_word},
+    routing::{Consent, overlap},
 };
 use arctic_store::{StoreError, View};
+use ipnet::IpNet;
 
 /// Returns a warning for each target of a service that would deliver nothing of one of its routes.
 pub fn consent_warnings(view: &View<'_>, Service { body, .. }: &Service) -> Result<Vec<String>, StoreError> {
@@ -23,12 +24,27 @@ pub fn consent_warnings(view: &View<'_>, Service { body, .. }: &Service) -> Resu
         });
         let Some(refused) = dests.find(|dest| !consent.covers_part_of(body.source_peer_id, *dest)) else { continue };
         let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
-        warnings.push(format!(
-            "{name} has not agreed to deliver traffic for {refused}; run `arctic policy allow --to {refused}` as root there, \
-             and allow its offers in the same way"
-        ));
+        let command = allowing([refused].into_iter().chain(consent.networks()));
+        warnings.push(format!("{name} has not agreed to deliver traffic for {refused}; run `{command}` as root there"));
     }
     Ok(warnings)
+}
+
+/// Returns a warning if this host's first policy leaves out networks to which it has delivered so far.
+pub fn first_policy_warning(view: &View<'_>, own: PeerId, policy: &Policy) -> Result<Option<String>, StoreError> {
+    let consent = Consent::of(own, &site_record(view, own)?);
+    let mut lost = consent.with_inherited(own, &view.capturing_services()?, &view.inherited(own)?).networks();
+    let allowing_rules = || policy.rules.iter().filter(|rule| rule.allows);
+    lost.retain(|network| {
+        !allowing_rules().any(|rule| rule.to.is_empty() || rule.to.iter().any(|to| overlap(*to, *network)))
+    });
+
+    let warning = "a policy replaces this host's offers and earlier routes as the list of what it delivers";
+    Ok((!lost.is_empty()).then(|| format!("{warning}; to keep them, run `{}`", allowing(lost.into_iter()))))
+}
+
+fn allowing(networks: impl Iterator<Item = IpNet>) -> String {
+    format!("arctic policy allow --to {}", Vec::from_iter(networks.map(|network| network.to_string())).join(","))
 }
 
 impl Sites {

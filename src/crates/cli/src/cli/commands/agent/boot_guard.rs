@@ -21,7 +21,7 @@ pub(crate) async fn guard(globals: &Globals) -> Result<(), CliError> {
     settings.warn(log);
     let not_guarded = |e: &dyn std::error::Error| {
         let text = format!(
-            "cannot install the guards, so fail-closed routes may be open until the agent runs: {}",
+            "cannot install the guards, so fail-closed and held routes may be open until the agent runs: {}",
             with_causes(e)
         );
         CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")
@@ -33,9 +33,9 @@ pub(crate) async fn guard(globals: &Globals) -> Result<(), CliError> {
     let installed = install_stored_guards(&kernel, &settings.config).await.map_err(|e| not_guarded(&e))?;
     log.warn_all(&installed.warnings);
     let text = match installed.routes {
-        0 => "No route of this host fails closed, so nothing was changed".to_owned(),
-        1 => "The traffic of 1 fail-closed route is dropped until the agent runs".to_owned(),
-        routes => format!("The traffic of {routes} fail-closed routes is dropped until the agent runs"),
+        0 => "No route of this host fails closed or is held, so nothing was changed".to_owned(),
+        1 => "The traffic of 1 route is dropped until the agent runs".to_owned(),
+        routes => format!("The traffic of {routes} routes is dropped until the agent runs"),
     };
     print_result(&view, &text, json!({ "agent_running": false, "routes": installed.routes }))
 }

@@ -52,21 +52,21 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         let is_recent = self.now - self.last_byte < ONE_WAY_SILENCE;
         let is_sending = outward.has_backlog() || is_recent && outward.unanswered_bytes >= ONE_WAY_BYTES;
         let is_receiving = inward.has_backlog() || is_recent && inward.unanswered_bytes >= ONE_WAY_BYTES;
-        if is_sending && !may_have_finished && !stopping.is_refusing && !self.has_sender_ended() {
+        let is_moving = is_sending || is_receiving || self.now < stopping.grace_until;
+        let may_go_on = is_moving && may_have_finished;
+
+        let to_carrier = self.edge.unread_bytes() + outward.held.rest().len() + self.carrier.undelivered_bytes();
+        let to_edge = inward.held.rest().len() + self.edge.undelivered_bytes();
+        // The other peer would fill the queue of an endless transfer for good.
+        let owes_inward = self.carrier_failed || to_edge > 0 && (!is_endless || inward.state != State::Open);
+
+        if (is_sending || to_carrier > 0) && !may_go_on && !stopping.is_refusing && !self.has_sender_ended() {
             self.edge.refuse_data();
             stopping.is_refusing = true;
         }
         self.stopping = Some(stopping);
 
-        let to_carrier = self.edge.unread_bytes() + outward.held.rest().len() + self.carrier.undelivered_bytes();
-        let to_edge = inward.held.rest().len() + self.edge.undelivered_bytes();
-        let owes_outward = to_carrier > 0 && (stopping.is_refusing || self.has_sender_ended());
-        // Behind a slow receiver, the other peer may hold the rest of a transfer that it has acknowledged.
-        let is_receiver_slow = !is_endless && is_receiving && to_edge > 0;
-        let owes_inward = self.carrier_failed || is_receiver_slow || (to_edge > 0 && inward.state != State::Open);
-        let is_moving = is_sending || is_receiving || self.now < stopping.grace_until;
-
-        let is_awaited = owes_outward || owes_inward || is_moving && may_have_finished;
+        let is_awaited = to_carrier > 0 || owes_inward || may_go_on;
         self.delivery.report_with_total(is_awaited.then_some(to_carrier + to_edge), carried);
         is_awaited
     }

@@ -522,6 +522,11 @@ impl Kernel for FakeKernel {
         Box::pin(async move { Ok(changed) })
     }
 
+    /// The host of a fake kernel forwards by itself.
+    fn end_forwarding(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn read_owned(&self) -> BoxFuture<'_, Result<Owned, KernelError>> {
         let state = self.state();
         let owned = Owned { tables: state.tables.as_deref().map(digest), policy: state.policy.clone() };
