@@ -39,6 +39,7 @@ impl World {
         );
         company.found(&office).unwrap();
         branch.join(&office, &[]).unwrap();
+        run(&office, "policy allow");
         run(&branch, "services create --name all --target-peer site1 --fail-closed");
         run(&branch, "routes add --service all --dest-cidr 0.0.0.0/0 --wait");
         let world = Self { branch, office, server, _company: company };
@@ -112,7 +113,7 @@ fn the_stored_guards_close_a_route_without_an_agent_and_lock_nobody_out() {
     let gateway = world.branch.gateway.clone();
     let set_links = |state| format!("for link in lo to-host2 to-internet; do ip link set $link {state}; done");
     gateway.sh(&set_links("down")).unwrap();
-    assert!(world.agent("guard").unwrap().contains("1 fail-closed route"));
+    assert!(world.agent("guard").unwrap().contains("is dropped until the agent runs"));
     gateway.sh(&set_links("up")).unwrap();
     gateway.route("default", "10.70.2.1").unwrap();
     world.assert_closed();
@@ -175,6 +176,7 @@ fn a_host_whose_routes_fail_open_gets_no_rules_at_boot() {
     require!(PRODUCT);
     let mut world = World::new("open");
     run(&world.branch, "services update all --no-fail-closed --fail-open --wait");
+    run(&world.branch, "sites update --fail-open --wait");
     world.lose_power();
     let before = world.branch.gateway.kernel_state().unwrap();
     assert!(world.agent("guard").unwrap().contains("No route"));

@@ -100,7 +100,7 @@ fn a_pause_outlasts_a_restart_and_keeps_fail_closed_traffic_closed() {
     let [office, branch] = &mut sites[..] else { unreachable!() };
     // The office's network is now reachable without Arctic too, and then sees the address of the branch's NAT.
     company.internet.route("10.71.1.0/24", "10.70.1.2").unwrap();
-    branch.gateway.route("10.71.1.0/24", "10.70.2.1").unwrap();
+    branch.cli.ok(&["sites", "update", "--fail-open", "--wait"]).unwrap();
     branch.gateway.sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; ip saddr 10.71.2.0/24 masquerade; }; }'").unwrap();
     let (carried, plain) = ("10.71.1.1", "10.70.2.2");
     let seen = |branch: &Site| branch.reaches(1).map(|address| address.to_string());

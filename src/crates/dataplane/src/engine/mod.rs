@@ -230,7 +230,7 @@ impl Engine {
             #[cfg(test)]
             session_port: port,
             intercept: ports,
-            answers_clients: false,
+            answers_clients: true,
             tunnel,
         })
     }

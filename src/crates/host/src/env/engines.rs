@@ -457,9 +457,9 @@ pub trait Questions: Send + Sync + 'static {
 pub trait RunningEngines: Send + Sync + 'static {
     fn intercept_ports(&self) -> InterceptPorts;
     /// Returns whether the TCP proxy delays the SYN-ACK to a captured client until it knows that the destination
-    /// accepts the connection.
+    /// accepts the connection. That holds for engines without a proxy too.
     fn answers_clients(&self) -> bool {
-        false
+        true
     }
     /// Returns a watch on the state of the IP tunnel.
     fn tunnel(&self) -> watch::Receiver<TunnelState> {

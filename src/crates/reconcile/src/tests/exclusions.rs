@@ -46,7 +46,8 @@ fn exclusions_win_over_every_route() {
         Packet { opening: false, connection_mark: None, ..captured.clone() },
     ];
     let with_own_mark = Packet { mark: MarkMask::default().own() | 5, ..captured.clone() };
-    assert!(matches!(verdict(&with_own_mark), Verdict::Captured { .. }), "the fwmark alone exempts nothing");
+    assert!(matches!(verdict(&with_own_mark), Verdict::Excluded(_)), "a packet of the agent's own socket");
+    assert!(matches!(verdict(&entered(with_own_mark)), Verdict::Captured { .. }), "the fwmark alone exempts nothing");
     for packet in excluded {
         assert!(matches!(verdict(&packet), Verdict::Excluded(_)), "{packet:?}");
         assert!(matches!(verdict(&entered(packet.clone())), Verdict::Excluded(_)), "{packet:?}");

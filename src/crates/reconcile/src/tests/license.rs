@@ -86,7 +86,7 @@ async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_th
             s.firewall.passes > 1 && s.conditions[&service_id(10)][0].reason == "LICENSE_SUSPENDED"
         })
         .await;
-    let base = Ruleset { captures: vec![], ..compiled(&suspended).routes.on_bare_host() };
+    let base = Ruleset { captures: vec![], ..installed(&suspended) };
     assert_eq!(
         running.kernel.tables(),
         Some(

@@ -581,13 +581,14 @@ async fn resync_repairs_a_missed_change_and_lost_tables_are_restored() {
 
 #[tokio::test(start_paused = true)]
 async fn only_base_tables_are_installed_until_the_engines_start() {
-    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
     running.engines.send_replace(EngineState::Failed("port 61000/tcp is taken".into()));
     running.wait("the failure", |s| s.tproxy.failure.as_deref() == Some("port 61000/tcp is taken")).await;
     let no_listener =
         compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).routes.on_bare_host();
+    let no_listener = Ruleset { carries_tcp_packets: true, ..no_listener };
     let owned = running.kernel.read_owned().await.unwrap();
     assert_eq!(owned.tables, Some(running.fingerprint(&no_listener)));
     assert!(owned.policy.is_empty(), "nothing is marked, so no policy routing is needed");

@@ -84,7 +84,7 @@ async fn a_deleted_interface_is_recreated_at_once_and_again_within_a_second() {
 async fn drift_that_an_unrelated_pass_repairs_is_counted_once() {
     let edits: [fn(&FakeKernel); 2] = [FakeKernel::foreign_edit, FakeKernel::foreign_policy_flush];
     for edit in edits {
-        let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+        let first = at_revision(1, vec![outgoing(10, "203.0.113.0/24")]);
         let mut running = Running::new(first.clone());
         running.in_sync(&first).await;
         // The loop attends to the engines before it reads the kernel's notifications.

@@ -42,6 +42,10 @@ impl Ruleset {
             priority::CAPTURE,
             self.tcp_prerouting(routed),
         );
+        // The routes come early, because an operator looks for them first.
+        let routes = self.routes_for_segments(table, shape);
+        table.chain("routes", routes);
+
         table.chain("first_seen", self.first_seen());
         table.chain("to_this_host", self.refuse_direct_connections());
         table.chain("adopt", self.adopt());
@@ -49,8 +53,6 @@ impl Ruleset {
         table.chain("capture", self.capture_tcp());
         table.chain("plain_tcp", rules![self.plain_tcp(), goto([], "exclusions")]);
         table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
-        let routes = self.routes_for_segments(table, shape);
-        table.chain("routes", routes);
         table.chain("routed_tcp", self.captured());
         table.chain("record_service", self.record_service());
 
