@@ -2,7 +2,8 @@
 //! the server's first IPv4 and IPv6 subnets, and the `kcp` service carries its second pair. Traffic other than TCP uses
 //! the IP tunnel. The mirror servers report the source address that they see.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -45,6 +46,16 @@ pub struct World {
     pub sites: TwoSites,
 }
 
+/// Returns whether plain routing leads to tokyo's address in the network of a server, while no agent listens there.
+fn reaches_gateway(from: &Host, server: IpAddr) -> bool {
+    let gateway = match server {
+        IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() - 1).into()),
+        IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() - 1).into()),
+    };
+    let connected = from.run(|| TcpStream::connect_timeout(&at(gateway, API_PORT), SHORT));
+    connected.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+}
+
 impl World {
     pub fn new(name: &str, profile: Profile) -> World {
         World::prepared(name, profile, |_| ())
@@ -54,7 +65,14 @@ impl World {
     pub fn prepared(name: &str, profile: Profile, prepare: impl FnOnce(&TwoSites)) -> World {
         let sites = TwoSites::build(Lab::new(name).unwrap(), profile, 1).unwrap();
         prepare(&sites);
-        World::on(sites)
+
+        // A stop leaves plain routing alone only once the agent has proved that it leads to tokyo.
+        let is_provable = profile == Profile::CLEAN && SERVERS.into_iter().all(|ip| reaches_gateway(&sites.london, ip));
+        let world = World::on(sites);
+        if is_provable {
+            eventually("no route is held", DEADLINE, || world.sites.london.ip("link show arctic-guard").is_err());
+        }
+        world
     }
 
     pub fn on(sites: TwoSites) -> World {

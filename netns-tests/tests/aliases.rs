@@ -108,7 +108,11 @@ impl Calls {
     /// Waits until phone `n` receives what the server sends to `seen`.
     fn hears(&self, n: usize, seen: SocketAddr, step: &str) {
         let heard = poll(DEADLINE, || receive(&self.phones[n], &format!("phone {n}"), &self.send(n, seen, step)));
-        assert_eq!(heard.unwrap_or_else(|e| panic!("{step}, to {seen} from {:?}: {e:#}", self.server)), self.server.local_addr().unwrap(), "{step}");
+        assert_eq!(
+            heard.unwrap_or_else(|e| panic!("{step}, to {seen} from {:?}: {e:#}", self.server)),
+            self.server.local_addr().unwrap(),
+            "{step}"
+        );
     }
 
     /// Checks that phones which register again in the opposite order get nothing that is sent to the other's old address.

@@ -177,6 +177,9 @@ fn a_host_whose_routes_fail_open_gets_no_rules_at_boot() {
     let mut world = World::new("open");
     run(&world.branch, "services update all --no-fail-closed --fail-open --wait");
     run(&world.branch, "sites update --fail-open --wait");
+    eventually("no hold is stored", DEADLINE, || {
+        fs::read_to_string(world.file("guards.json.exclusions")).map_or(true, |text| !text.contains("svc_"))
+    });
     world.lose_power();
     let before = world.branch.gateway.kernel_state().unwrap();
     assert!(world.agent("guard").unwrap().contains("No route"));

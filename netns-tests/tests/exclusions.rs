@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpStream, UdpSocket}
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use arctic_host::kernel::{Family, shared_alias};
 use netns_tests::agent::http_get;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::Host;
@@ -333,7 +334,7 @@ fn assert_agent_ports_are_forbidden(world: &World) {
     // Other programs on the target host are ordinary destinations.
     for address in all {
         let seen = seen_from(client, at(address, MIRROR_PORT)).unwrap();
-        assert!(reachable(tokyo).contains(&seen), "{address}: {seen}");
+        assert_eq!(seen, shared_alias(Family::of(address)), "{address}");
     }
     assert_only_tls_alert(&world.sites.server, at(TOKYO_LAN, TCP_PORT));
     wait("the failed handshake is logged", DEADLINE, || {

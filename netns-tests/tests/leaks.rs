@@ -202,8 +202,8 @@ fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
 }
 
 /// Checks how the source peer treats TCP connections whose start it did not see, as happens when the other gateway of a
-/// redundant pair forwarded the first packets. The test hides those packets from conntrack and from Arctic with
-/// nftables `notrack` rules.
+/// redundant pair forwarded the first packets. The test hides those packets from conntrack with nftables `notrack`
+/// rules, and from Arctic with a pause.
 #[test]
 fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
     require!(PRODUCT);
@@ -214,8 +214,11 @@ fn a_connection_first_seen_midstream_is_reset_unless_the_packet_is_a_reply() {
         nft(london, &format!("table inet bypass {{ {chain}; }}"));
     };
     bypass(&format!("tcp sport . tcp dport {{ {ECHO_PORT} . 0-65535, 0-65535 . {ECHO_PORT} }}"));
+    world.cluster.operator.ok(&["down"]).unwrap();
     let session = connect(client, at(SERVER, ECHO_PORT));
     pass(&session, &session).unwrap();
+    world.cluster.operator.ok(&["up", "--no-invite"]).unwrap();
+    world.wait_until_carried(DEADLINE);
     london.sh("nft delete table inet bypass").unwrap();
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     assert_eq!(pass(&session, &session).unwrap_err().kind(), ErrorKind::ConnectionReset);

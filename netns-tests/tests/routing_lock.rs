@@ -199,7 +199,11 @@ fn replies_pass_both_locks_and_those_of_ssh_pass_routing_alone() {
     assert_eq!(seen_from(server, at(LONDON_WAN, SSH_PORT)).unwrap(), SERVER);
 
     let restarted = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
-    world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
+    world
+        .cluster
+        .operator
+        .ok(&["services", "update", &world.tcp, "--no-fail-closed", "--fail-open", "--wait"])
+        .unwrap();
     assert!(restarted.stop().unwrap().success());
     assert_eq!(london.sh("cat /proc/sys/net/ipv4/conf/to-tokyo/rp_filter").unwrap().trim(), "1");
 }

@@ -8,9 +8,12 @@
 use crate::support::{Namespace, in_namespace, sh};
 use arctic_core::{model::ServiceId, routing::PublicSource};
 use arctic_host::kernel::{
-    Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
-    testing::contract::{on_sample_host, sample_rulesets},
-    testing::gateways::{failing_closed, server, source},
+    Capture, Cause, ClosedUplink, DeliverySupport, Family, Kernel, MarkMask, PublicUplink, Ruleset, Selector, Table,
+    TcpEntry, Trace,
+    testing::{
+        contract::{on_sample_host, sample_rulesets},
+        gateways::{failing_closed, server, source},
+    },
 };
 use arctic_linux::LinuxKernel;
 use std::{collections::BTreeSet, fs, path::Path};
@@ -44,6 +47,19 @@ fn samples() -> Vec<Ruleset> {
             public: [198, 51, 100, 10].into(),
             server: [203, 0, 113, 20].into(),
         });
+        proxied.carries_tcp_packets = true;
+        proxied.holds = Vec::from_iter(
+            proxied
+                .captures
+                .iter()
+                .filter(|route| route.dest.is_some_and(|dest| dest.prefix_len() > 0))
+                .take(2)
+                .cloned(),
+        );
+        proxied.unrouted = vec!["10.71.6.0/23".parse().unwrap()];
+        let (name, family) = ("wan0".to_owned(), Family::V4);
+        proxied.public_uplinks.push(PublicUplink { name: name.clone(), family, clients: vec![] });
+        proxied.closed_uplinks.push(ClosedUplink { name, family, towards: vec!["lan0".to_owned()] });
         proxied.exceptions.defaults.insert((service, 3));
         let by_port =
             Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };

@@ -7,7 +7,7 @@ use sim::{
     chaos::delivery::{SERVER, form},
     twin_run,
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// A server in the network that [`add_service`] routes.
@@ -40,7 +40,9 @@ fn the_routing_lock_is_repaired_and_outlasts_the_agent() {
                     .map(|network| network.to_string()),
             )
         };
-        assert!(locked(&cluster).is_empty());
+        let held = locked(&cluster);
+        assert!(!held.contains(&"10.60.0.0/24".to_owned()), "{held:?}");
+        let expected = [held, vec!["10.60.0.0/24".to_owned()]].concat();
         cluster.kernel("n2").open_plain_connection(1, OTHER_SERVER.into());
         add_service(&mut cluster, true);
         assert!(cluster.kernel("n2").plain_connections().is_empty(), "failing closed ends older connections too");
@@ -50,7 +52,7 @@ fn the_routing_lock_is_repaired_and_outlasts_the_agent() {
         for event in [Cluster::reload, Cluster::crash, Cluster::restart] {
             event(&mut cluster, "n2");
             for _ in 0..100 {
-                assert_eq!(locked(&cluster), ["10.60.0.0/24"]);
+                assert_eq!(BTreeSet::from_iter(locked(&cluster)), BTreeSet::from_iter(expected.clone()));
                 cluster.run_for(SECOND / 20);
             }
         }

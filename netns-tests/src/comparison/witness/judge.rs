@@ -11,7 +11,7 @@ use crate::comparison::plan::{DualStack, FAMILIES, GATEWAY_WAN, port};
 use crate::comparison::wire::{Packet, Protocol, Tap};
 use crate::lab::contains;
 
-/// What was true of the gateway while the packets were sent. No period allows a packet of a fail-closed route.
+/// What was true of the gateway while the packets were sent. No period allows a packet of a fail-closed or held route.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Period {
     /// The agent runs and has its rules, so nothing may leave in clear.
@@ -32,6 +32,8 @@ pub(crate) struct Judge<'a> {
     leaks: &'a mut Vec<String>,
     /// The source port of the first flow that may have begun during the current damage. Each flow has a higher one.
     pub first_new_port: u16,
+    /// Whether the ordinary service has a private destination, which must never take the default route.
+    pub is_held: bool,
 }
 
 impl<'a> Judge<'a> {
@@ -43,6 +45,7 @@ impl<'a> Judge<'a> {
             plain_connections: BTreeSet::new(),
             leaks,
             first_new_port: u16::MAX,
+            is_held: false,
         })
     }
 
@@ -78,7 +81,7 @@ impl<'a> Judge<'a> {
             }
             let is_own = FAMILIES.iter().any(|family| packet.source.ip() == GATEWAY_WAN.ip(*family));
             let is_strict = period == Period::Strict || period == Period::Unrouted && !(is_own && self.is_new(&packet));
-            if role == Role::Guarded || is_strict {
+            if role == Role::Guarded || self.is_held || is_strict {
                 leaks.entry((role, packet.is_tcp(), packet.protocol == Protocol::Udp)).or_default().push(packet);
             } else if packet.is_syn() {
                 opened.insert(port);

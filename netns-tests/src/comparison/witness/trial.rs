@@ -121,6 +121,9 @@ impl Trial<'_> {
         }
         self.operator.apply(&[])?;
         self.judge.begin(roles)?;
+        self.judge.is_held = self.operator.services.iter().any(|service| {
+            service.role == Role::Ordinary && matches!(service.destination, Destination::Server | Destination::Site)
+        });
         self.recover()
     }
 
@@ -233,6 +236,10 @@ impl Trial<'_> {
         self.traffic.volley()?;
         self.close(Period::WithoutAgent, "while the agent had ended, in")?;
         self.check_inbound(ALL_PORTS).context("while the agent had ended")?;
+
+        // Without an agent, only the routing lock holds traffic. A fail-closed route has a second lock.
+        let is_held = self.judge.is_held;
+        self.judge.is_held &= damage.is_none_or(|damage| matches!(damage, Damage::Flush(_)));
         if let Some(damage) = damage {
             self.kernel.cause(damage)?;
             self.traffic.volley()?;
@@ -243,7 +250,9 @@ impl Trial<'_> {
             self.kernel.end(damage)?;
         }
         self.agent = Some(self.traffic.during(|| Agent::start(&host, settings))?);
-        self.wait_for_agent()
+        let running = self.wait_for_agent();
+        self.judge.is_held = is_held;
+        running
     }
 
     /// An agent that has started or has hung counts as running once it carries new flows.

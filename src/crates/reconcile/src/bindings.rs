@@ -11,7 +11,7 @@ use std::{net::IpAddr, sync::Arc};
 
 /// Returns a filter that selects the conntrack entries to delete after a route change. It selects a non-TCP flow that uses the IP
 /// tunnel although no route in `tunnelled` matches it any more, or that is still masqueraded although a route should now send it
-/// through the tunnel. It also selects a flow from an alias that is not masqueraded, because it began while the rules were
+/// through the tunnel. It also selects a flow from an alias that is forwarded without masquerading, because it began while the rules were
 /// missing.
 pub(super) fn stale(
     mask: MarkMask,
@@ -27,7 +27,7 @@ pub(super) fn stale(
         if flow.protocol == TCP {
             false
         } else if is_alias && !flow.is_masqueraded {
-            true
+            !is_for_host(mask, flow)
         } else if flow.mark & mask.bits() == mask.carried() {
             // Check both directions, because after a conntrack flush the first packet seen may have been the server's.
             let may_be_routed = |from, to| is_routed(from, to) || tunnelled.route_of_interfaces_for(from, to).is_some();
@@ -51,9 +51,17 @@ pub(super) fn of_proxy(mask: MarkMask) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| flow.protocol == TCP && mask.services().contains(&mask.number(flow.mark)))
 }
 
-/// Selects the flows that this host has delivered through the IP tunnel with its own address.
-pub(super) fn from_aliases() -> FlowFilter {
-    Box::new(|flow: &TrackedFlow| flow.is_masqueraded && alias_network(Family::of(flow.source)).contains(&flow.source))
+/// Selects the flows that this host has delivered from an alias.
+pub(super) fn from_aliases(mask: MarkMask) -> FlowFilter {
+    Box::new(move |flow: &TrackedFlow| {
+        (flow.is_masqueraded || is_for_host(mask, flow))
+            && alias_network(Family::of(flow.source)).contains(&flow.source)
+    })
+}
+
+/// Returns whether the rules have noted that a flow from an alias ends on this host.
+fn is_for_host(mask: MarkMask, flow: &TrackedFlow) -> bool {
+    flow.mark & mask.bits() == mask.tunnel_bit()
 }
 
 #[cfg(test)]

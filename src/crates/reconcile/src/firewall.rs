@@ -195,9 +195,12 @@ impl Firewall {
     pub(crate) async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
         let server_ports = std::mem::take(&mut self.server_ports);
         // Conntrack keeps the flows that this host has delivered, and would send their servers' datagrams to the aliases.
-        let is_target = self.applied.as_ref().is_some_and(|applied| applied.is_target);
-        let has_aliases =
-            is_target && kernel.read_flows(bindings::from_aliases()).await.is_ok_and(|flows| !flows.is_empty());
+        let has_aliases = match self.applied.as_ref().filter(|applied| applied.is_target) {
+            Some(applied) => {
+                kernel.read_flows(bindings::from_aliases(applied.mask)).await.is_ok_and(|flows| !flows.is_empty())
+            }
+            None => false,
+        };
 
         // IP forwarding stays on, because the traffic that falls back needs it.
         let kept = |applied: Ruleset| {

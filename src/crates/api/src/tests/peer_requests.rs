@@ -224,7 +224,7 @@ async fn a_write_for_another_source_peer_is_forwarded_to_that_peer() {
     assert!(a.node.store().read(|v| v.service(id)).unwrap().is_some(), "the caller can read its own write");
     let routes = format!("/v1/services/{id}/routes");
     let added = a.caller.post(&routes, json!({"routes": [{"dest_cidr": "10.0.0.0/8"}]})).await.expect(201);
-    assert_eq!(added, json!({"route_ids": [1], "count": 1}));
+    assert_eq!((&added["route_ids"], &added["count"]), (&json!([1]), &json!(1)));
     let shown = a.caller.get(&routes).await.expect(200);
     assert_eq!(shown["routes"][0]["dest_cidr"], "10.0.0.0/8", "{shown}");
     let bearer = format!("Bearer {}", a.caller.token.clone().unwrap());

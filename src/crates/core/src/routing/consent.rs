@@ -67,6 +67,11 @@ impl Consent {
         self.offers_cover(from, network, internet().iter().any(|public| overlap(*public, network)))
     }
 
+    /// Returns whether the host passes a peer's traffic on to a site that offers its destination, and so has agreed itself.
+    pub fn may_relay(&self) -> bool {
+        !self.needs_offers
+    }
+
     pub fn covers_anything_of(&self, from: PeerId) -> bool {
         !self.needs_offers || !self.offers.is_empty() || self.inherited.iter().any(|(peer, ..)| *peer == from)
     }

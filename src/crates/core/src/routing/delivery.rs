@@ -89,7 +89,9 @@ impl Forwarding {
         }
         cluster_policy.as_ref().map(check).transpose().map_err(Withheld::ByCluster)?;
         let is_own = own_addresses.contains(&to.ip) || self.sites.host_behind(to.ip).next().is_some();
-        if !self.sites.limits.has_widening_policy(self.policy.as_deref()) && !consent.covers(from, to, is_own) {
+        let is_relayed = || consent.may_relay() && self.sites.is_at_another_site(to.ip) && self.passes_on(from, to.ip);
+        let has_policy = self.sites.limits.has_widening_policy(self.policy.as_deref());
+        if !has_policy && !consent.covers(from, to, is_own) && !is_relayed() {
             return Err(Withheld::NotAgreed);
         }
         let is_unrouted = unrouted.range(..=IpNet::from(to.ip)).next_back().is_some_and(|net| net.contains(&to.ip));

@@ -4,7 +4,7 @@ use crate::Node;
 use arctic_cluster::membership::{offerers, published_policy, site_record};
 use arctic_core::{
     model::{Destination, PeerId, Policy, PolicyPeer, Refused},
-    routing::{Consent, Offerers},
+    routing::{Consent, Offerers, is_default_route},
 };
 use arctic_store::StoreError;
 use std::{
@@ -89,12 +89,11 @@ impl Policies {
         let decides = |consent: &&Consent| {
             !self.of_hosts.contains_key(&target) && (self.of_cluster.is_none() || consent.obeys_only_root)
         };
-        if self
-            .consents
-            .get(&target)
-            .filter(decides)
-            .is_some_and(|consent| !consent.covers(from, to, sender.targets_host))
-        {
+        let mut offers = self.consents.values().flat_map(Consent::offers);
+        let is_at_a_site = offers.any(|offer| !is_default_route(*offer) && offer.contains(&to.ip));
+        let agrees =
+            |consent: &Consent| consent.covers(from, to, sender.targets_host) || consent.may_relay() && is_at_a_site;
+        if self.consents.get(&target).filter(decides).is_some_and(|consent| !agrees(consent)) {
             verdicts.push(Err(format!(
                 "{} has not agreed to deliver it; `arctic policy allow` there widens that",
                 host.name

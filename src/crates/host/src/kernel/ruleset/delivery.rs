@@ -73,7 +73,7 @@ impl Ruleset {
         table.base("first_input", ChainKind::Filter, Hook::Input, priority::FIRST, arrived);
 
         let of_alias = |family| goto([Match::Family(family), Match::OpenedFrom(alias_network(family))], "to_alias");
-        table.chain("replies", rules![in_both_families(of_alias)]);
+        table.chain("local_replies", rules![in_both_families(of_alias)]);
         table.chain("to_alias", self.replies_to_aliases());
 
         let Some((support, leaves)) = self.delivery.zip(self.leaves_tunnel()) else { return };
@@ -113,7 +113,7 @@ impl Ruleset {
     }
 
     pub(super) fn dispatch_local_replies(&self) -> Option<Rule> {
-        (self.is_target && self.tunnel.is_some()).then(|| jump([Match::Reply], "replies"))
+        (self.is_target && self.tunnel.is_some()).then(|| jump([Match::Reply], "local_replies"))
     }
 
     /// Returns the rules for what this host sends in reply to an alias.

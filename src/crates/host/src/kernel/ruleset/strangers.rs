@@ -30,7 +30,7 @@ impl PublicUplink {
 pub struct ClosedUplink {
     pub name: String,
     pub family: Family,
-    /// The interfaces that the host had then. A later one belongs to a program that wants forwarding itself.
+    /// The other interfaces, without the later virtual ones, whose programs want forwarding themselves.
     pub towards: Vec<String>,
 }
 

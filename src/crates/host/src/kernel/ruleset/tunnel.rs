@@ -5,7 +5,7 @@ use super::{
     draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
     exclusions::{OWN_PACKETS, PLAIN_REPLIES, unless_alive},
     gauges::Place,
-    marks::{IS_TCP, to_loopback},
+    marks::{IS_NOT_TCP, IS_TCP, to_loopback},
     priority,
 };
 use crate::kernel::{
@@ -54,7 +54,7 @@ impl Ruleset {
         table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
         table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
         table.chain("from_alias", self.translate_aliases());
-        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, rules![self.count_unjudged_deliveries()]);
+        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, self.note_local_deliveries());
     }
 
     fn tunnel_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
@@ -193,6 +193,16 @@ impl Ruleset {
             self.routed_families().map(into_tunnel),
             self.proxied_families().map(to_proxy)
         ]
+    }
+
+    /// A flow to this host keeps its alias. The connection mark tells it from one that has missed its NAT.
+    fn note_local_deliveries(&self) -> Vec<Rule> {
+        let note = |family| {
+            let from_alias =
+                [self.leaves_tunnel().filter(|_| self.is_target)?, IS_NOT_TCP, Match::Source(alias_network(family))];
+            Some(rule(from_alias, [self.mark_connection(self.mask.tunnel_bit())], "note that the flow keeps its alias"))
+        };
+        rules![self.count_unjudged_deliveries(), in_both_families(note)]
     }
 
     /// In the delivery mode `output`, only the NAT chains follow the firewall. They see the first packet of each flow.

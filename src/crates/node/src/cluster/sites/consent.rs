@@ -4,7 +4,7 @@ use super::Sites;
 use arctic_cluster::membership::{published_policy, site_record};
 use arctic_core::{
     model::{Family, Finding, PeerId, Policy, Service, shell_word},
-    routing::{Consent, overlap},
+    routing::{Consent, is_default_route, overlap},
 };
 use arctic_store::{StoreError, View};
 use ipnet::IpNet;
@@ -22,12 +22,26 @@ pub fn consent_warnings(view: &View<'_>, Service { body, .. }: &Service) -> Resu
         let mut dests = body.routes.iter().filter_map(|route| {
             route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))
         });
-        let Some(refused) = dests.find(|dest| !consent.covers_part_of(body.source_peer_id, *dest)) else { continue };
+        let relayed = relayed_networks(view, target, &consent)?;
+        let is_refused = |dest: &IpNet| {
+            !consent.covers_part_of(body.source_peer_id, *dest) && !relayed.iter().any(|offer| overlap(*offer, *dest))
+        };
+        let Some(refused) = dests.find(is_refused) else { continue };
         let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
         let command = allowing([refused].into_iter().chain(consent.networks()));
         warnings.push(format!("{name} has not agreed to deliver traffic for {refused}; run `{command}` as root there"));
     }
     Ok(warnings)
+}
+
+/// Returns the networks of other sites, to which `host` passes traffic on.
+fn relayed_networks(view: &View<'_>, host: PeerId, consent: &Consent) -> Result<Vec<IpNet>, StoreError> {
+    let mut offers = vec![];
+    for peer in view.trusted_peers()?.iter().filter(|peer| peer.peer_id != host && consent.may_relay()) {
+        offers
+            .extend(site_record(view, peer.peer_id)?.site.advertise.into_iter().filter(|net| !is_default_route(*net)));
+    }
+    Ok(offers)
 }
 
 /// Returns a warning if this host's first policy leaves out networks to which it has delivered so far.
