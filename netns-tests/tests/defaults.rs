@@ -251,6 +251,22 @@ fn a_limit_of_open_connections_at_the_target_holds_and_is_named() {
 
 // accepts: 125-3
 #[test]
+fn a_server_behind_synproxy_is_reached() {
+    require!(PRODUCT);
+    let shield = format!(
+        "table inet shield {{ chain raw {{ type filter hook prerouting priority raw; tcp dport {MIRROR_PORT} tcp flags syn notrack; }}; \
+         chain f {{ type filter hook forward priority 0; tcp dport {MIRROR_PORT} ct state invalid,untracked \
+         synproxy mss 1460 wscale 7 timestamp sack-perm; ct state invalid drop; }}; }}"
+    );
+    let pair = Pair::routed("synproxy", |_| ());
+    pair.sites.tokyo.sysctl("net/netfilter/nf_conntrack_tcp_loose", "0").unwrap();
+    rules(&pair.sites.tokyo, &shield);
+
+    assert_eq!(seen_from(&pair.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+}
+
+// accepts: 125-3
+#[test]
 fn a_proxied_connection_keeps_its_dscp() {
     require!(PRODUCT);
     let tap = "table inet tap { counter marked {}; chain in { type filter hook input priority 0; \
@@ -279,11 +295,16 @@ fn a_host_with_offers_delivers_only_those_until_a_policy_widens_that() {
     let said = pair.route(DIRECT_NET);
     assert!(said.contains("arctic policy allow --to 10.71.3.0/24"), "{said}");
     assert!(seen_from(&pair.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).is_err());
+    wait("status names the route", DEADLINE, || {
+        let status = pair.at_london.run(&["status"])?.stdout;
+        ensure!(status.contains("degraded") && status.contains("has not agreed"), "{status}");
+        Ok(())
+    });
 
     let token = pair.tokyo.as_ref().unwrap().settings().recovery_token();
-    pair.at_tokyo
-        .ok(&["policy", "allow", "--to", DIRECT_NET, "--recovery-token-file", token.to_str().unwrap()])
-        .unwrap();
+    let allow = ["policy", "allow", "--to", DIRECT_NET, "--recovery-token-file", token.to_str().unwrap()];
+    let said = pair.at_tokyo.run(&allow).unwrap().stderr;
+    assert!(said.contains("to keep them, run `arctic policy allow --to 10.71.2.0/24`"), "{said}");
     assert_eq!(seen_from(&pair.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).unwrap().to_string(), "10.71.3.1");
 }
 

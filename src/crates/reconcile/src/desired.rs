@@ -453,7 +453,7 @@ fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
         ));
     }
     if !is_outgoing && !is_inline_service(body) && !desired.may_deliver_for(other) {
-        return Some(Skipped::failed("NOT_AGREED", format!("this host {NOTHING_AGREED}")));
+        return Some(Skipped::failed("NOT_AGREED", format!("the target peer {NOTHING_AGREED}")));
     }
     if Some(other) == desired.local {
         return Some(Skipped::failed("SAME_PEER", "this peer is both the source and the target of the service"));

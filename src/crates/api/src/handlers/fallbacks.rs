@@ -15,14 +15,15 @@ const NAMED_MAX: usize = 2;
 
 /// Returns the notes on the routes that have just been added, which `new` has.
 pub(super) async fn notes(r: &Request, new: &ServiceRecord) -> Result<Vec<String>, Refused> {
-    let fallbacks = &r.node().apply().fallbacks;
-    if !r.dry_run && r.prefers("probe") {
-        fallbacks.prove().await?;
-    }
-    let judged = fallbacks.judge(&[new]).await?;
+    let judged = r.node().apply().fallbacks.judge(&[new]).await?;
     let mut notes =
         Vec::from_iter(judged.iter().map(|(_, case)| format!("While Arctic does not carry this traffic, {case}.")));
     notes.dedup();
+    if judged.iter().any(|(_, case)| matches!(case, Fallback::Held(_))) {
+        notes.push(
+            "The hold ends by itself if plain routing proves to reach the target peer in that network.".to_owned(),
+        );
+    }
 
     for uplink in uplinks(r).await? {
         let mut open = new.body.routes.iter().filter(|route| route.source_cidr.is_none());

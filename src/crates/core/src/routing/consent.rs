@@ -62,9 +62,13 @@ impl Consent {
         self.offers_cover(from, to.ip.into(), is_public) || self.inherited.iter().any(is_inherited)
     }
 
-    /// Returns whether the host delivers at least a part of a network for a new route of a peer.
+    /// Returns whether the host delivers at least a part of a network for a peer.
     pub fn covers_part_of(&self, from: PeerId, network: IpNet) -> bool {
+        let is_inherited = |(peer, dest, _): &(PeerId, Option<IpNet>, Ports)| {
+            *peer == from && dest.is_none_or(|dest| overlap(dest, network))
+        };
         self.offers_cover(from, network, internet().iter().any(|public| overlap(*public, network)))
+            || self.inherited.iter().any(is_inherited)
     }
 
     /// Returns whether the host passes a peer's traffic on to a site that offers its destination, and so has agreed itself.

@@ -39,7 +39,8 @@ impl fmt::Display for Fallback {
             Self::Proven(address) => write!(f, "{PLAIN} that reaches the target peer at {address}"),
             Self::Inherited => write!(f, "{PLAIN} the route is older than the upgrade and fails open"),
             Self::Held(_) => f.write_str(
-                "it is held, because only the default route leads to its private destination; --fail-open changes that",
+                "it is held, because only the default route leads to its private destination; to change that, give --fail-open to \
+                 `arctic services update`, or to `arctic sites update` for an offered network",
             ),
         }
     }

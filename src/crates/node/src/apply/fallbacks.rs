@@ -30,6 +30,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 const PROOF_INTERVAL: Duration = Duration::from_secs(55);
+/// A new route is often still being edited, so nothing for its network goes to the provider at once.
+const FIRST_PROOF_AFTER: Duration = Duration::from_secs(3);
 /// This ends an attempt before the kernel repeats its SYN, so the provider sees one packet of it.
 const CONNECT_WITHIN: Duration = Duration::from_millis(950);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
@@ -179,7 +181,7 @@ impl Fallbacks {
     }
 
     /// Makes the attempts that are due, stores what they show, and returns when the next one is due.
-    pub async fn prove(self: &Arc<Self>) -> Result<Option<Instant>, Refused> {
+    async fn prove(self: &Arc<Self>) -> Result<Option<Instant>, Refused> {
         let tried = &mut *self.tried.lock().await;
         let own = self.local.participant()?.identity.peer_id;
         let stored = self.store.read(|view| Stored::read(view, own))?;
@@ -199,6 +201,10 @@ impl Fallbacks {
 
         let mut proofs = Proofs { addresses: &stored.proofs.addresses & &wanted, ..stored.proofs.clone() };
         tried.attempts.retain(|candidate, _| wanted.contains(candidate));
+        for candidate in wanted.difference(&urgent) {
+            let first = Attempts { failures: 0, next_at: Instant::now() + FIRST_PROOF_AFTER };
+            tried.attempts.entry(*candidate).or_insert(first);
+        }
         for (candidate, is_proven) in self.attempt(tried, &stored, wanted).await {
             let failures = if is_proven { 0 } else { tried.attempts[&candidate].failures + 1 };
             let is_open = urgent.contains(&candidate) && (1..FAILURES_MAX).contains(&failures);

@@ -3,35 +3,45 @@
 use super::Sites;
 use arctic_cluster::membership::{published_policy, site_record};
 use arctic_core::{
-    model::{Family, Finding, PeerId, Policy, Service, shell_word},
+    model::{Family, Finding, PeerId, Policy, Route, Service, shell_word},
     routing::{Consent, is_default_route, overlap},
 };
 use arctic_store::{StoreError, View};
 use ipnet::IpNet;
 
 /// Returns a warning for each target of a service that would deliver nothing of one of its routes.
-pub fn consent_warnings(view: &View<'_>, Service { body, .. }: &Service) -> Result<Vec<String>, StoreError> {
+pub fn consent_warnings(view: &View<'_>, service: &Service) -> Result<Vec<String>, StoreError> {
     let mut warnings = vec![];
-    for target in body.targets() {
+    for target in service.body.targets() {
         let consent = Consent::of(target, &site_record(view, target)?);
-        let follows_cluster = !consent.obeys_only_root && view.cluster_policy()?.is_some();
-        if follows_cluster || published_policy(view, target)?.is_some() {
-            continue;
-        }
+        let Some(refused) = refused_network(view, service, target, &consent)? else { continue };
 
-        let mut dests = body.routes.iter().filter_map(|route| {
-            route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))
-        });
-        let relayed = relayed_networks(view, target, &consent)?;
-        let is_refused = |dest: &IpNet| {
-            !consent.covers_part_of(body.source_peer_id, *dest) && !relayed.iter().any(|offer| overlap(*offer, *dest))
-        };
-        let Some(refused) = dests.find(is_refused) else { continue };
         let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
         let command = allowing([refused].into_iter().chain(consent.networks()));
         warnings.push(format!("{name} has not agreed to deliver traffic for {refused}; run `{command}` as root there"));
     }
     Ok(warnings)
+}
+
+/// Returns the destination of a route of which `target` would deliver nothing, unless a policy decides that.
+fn refused_network(
+    view: &View<'_>,
+    Service { body, .. }: &Service,
+    target: PeerId,
+    consent: &Consent,
+) -> Result<Option<IpNet>, StoreError> {
+    let follows_cluster = !consent.obeys_only_root && view.cluster_policy()?.is_some();
+    if follows_cluster || published_policy(view, target)?.is_some() {
+        return Ok(None);
+    }
+
+    let relayed = relayed_networks(view, target, consent)?;
+    let is_refused = |dest: &IpNet| {
+        !consent.covers_part_of(body.source_peer_id, *dest) && !relayed.iter().any(|offer| overlap(*offer, *dest))
+    };
+    let dest_of =
+        |route: &Route| route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()));
+    Ok(body.routes.iter().filter_map(dest_of).find(is_refused))
 }
 
 /// Returns the networks of other sites, to which `host` passes traffic on.
@@ -62,6 +72,34 @@ fn allowing(networks: impl Iterator<Item = IpNet>) -> String {
 }
 
 impl Sites {
+    /// Names the routes to this host that carry nothing, because it has not agreed to them.
+    pub(super) fn refused_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
+        self.store.read(|view| {
+            let consent = view.delivery_limits(own, None)?.consent;
+            // Otherwise the service itself has the condition `NOT_AGREED`.
+            let is_incoming = |Service { body, .. }: &&Service| {
+                !body.automatic
+                    && body.targets().any(|target| target == own)
+                    && consent.covers_anything_of(body.source_peer_id)
+            };
+
+            let mut findings = vec![];
+            for service in view.capturing_services()?.iter().filter(is_incoming) {
+                let Some(refused) = refused_network(view, service, own, &consent)? else { continue };
+                let cause = format!(
+                    "service {} routes {refused} to this host, which has not agreed to deliver there",
+                    service.body.name
+                );
+                findings.push(Finding::new(
+                    "route.refused",
+                    cause,
+                    allowing([refused].into_iter().chain(consent.networks())),
+                ));
+            }
+            Ok(findings)
+        })
+    }
+
     /// Names the routes that other members made before this inline server began to obey only its own root.
     pub(super) fn foreign_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
         self.store.read(|view| {

@@ -97,7 +97,7 @@ impl Sites {
             self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix()))?.into_iter().map(Check::from),
         );
         let of_cluster = self.store.read(|v| v.cluster_policy())?;
-        checks.extend(self.foreign_routes(own)?.into_iter().map(Check::from));
+        checks.extend(self.foreign_routes(own)?.into_iter().chain(self.refused_routes(own)?).map(Check::from));
         // Every supported release enforces both, and `version.refused` reports the members that run another.
         if peers.iter().any(PeerRow::is_too_old) {
             checks.extend(
