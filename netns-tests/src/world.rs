@@ -52,7 +52,7 @@ fn reaches_gateway(from: &Host, server: IpAddr) -> bool {
         IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() - 1).into()),
         IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() - 1).into()),
     };
-    let connected = from.run(|| TcpStream::connect_timeout(&at(gateway, API_PORT), SHORT));
+    let connected = from.run(|| TcpStream::connect_timeout(&at(gateway, API_PORT), ATTEMPT));
     connected.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 

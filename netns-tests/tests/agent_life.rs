@@ -57,11 +57,12 @@ impl World {
     }
 }
 
-/// Waits until the IPv4 and IPv6 routes of the service are in the kernel.
+/// Waits until the IPv4 and IPv6 routes of the service are in the kernel, and the agent has proved that they may fall back.
 fn wait_for_routes(london: &Host) {
     for net in [SERVER_NET, SERVER_NET_V6] {
         wait_for_route(london, net).unwrap();
     }
+    eventually("no route is held", DEADLINE, || london.ip("link show arctic-guard").is_err());
 }
 
 /// Waits until the host's policy routing rules equal `rules`, with no rule missing or duplicated.

@@ -360,13 +360,15 @@ impl Source {
         self.counters.service(service).attempted.fetch_add(1, Relaxed);
         let mut opening = self.opening(service, source, dest);
         let dscp = self.dscps.take((source, dest), started);
+        let mut needs_short_header = false;
         loop {
             let forwarding = self.forwarding.borrow().clone();
             let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
             let target = known.target;
             opening.header.transparent = known.transparent;
             opening.header.limited = known.limit_mbps > 0;
-            let are_current = !known.targets().any(|target| forwarding.earlier_peers.contains(&target));
+            let are_current =
+                !needs_short_header && !known.targets().any(|target| forwarding.earlier_peers.contains(&target));
             opening.header.dscp = if are_current { dscp } else { 0 };
             // Only a client that has no SYN-ACK yet can still be carried as packets. A test connection has none.
             let is_held_back = client.is_none() && divert == Divert::Yes;
@@ -383,6 +385,13 @@ impl Source {
                 opened = flow.while_valid(attempt.run(), Span::none) => opened,
                 () = flow.should_move(has_data_left), if can_move => continue,
             };
+            // A target peer may have returned to the earlier release, and gossip may not have said so yet.
+            let is_unreadable =
+                matches!(opened, Err(NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::BadHeader), .. }));
+            if is_unreadable && are_current && !has_data_left.load(Relaxed) {
+                needs_short_header = true;
+                continue;
+            }
             let outcome = diversion::outcome(opened.as_ref().err());
             if can_move && outcome == Outcome::Reached {
                 self.targets.handle_reached(service, target, diversion::example(&opening.header));
