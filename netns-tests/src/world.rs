@@ -56,6 +56,12 @@ fn reaches_gateway(from: &Host, server: IpAddr) -> bool {
     connected.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
+/// Waits until a gateway holds no route, because it has proved that plain routing leads to their target.
+#[track_caller]
+pub fn wait_until_proven(gateway: &Host) {
+    eventually("no route is held", DEADLINE, || gateway.ip("link show arctic-guard").is_err());
+}
+
 impl World {
     pub fn new(name: &str, profile: Profile) -> World {
         World::prepared(name, profile, |_| ())
@@ -70,7 +76,7 @@ impl World {
         let is_provable = profile == Profile::CLEAN && SERVERS.into_iter().all(|ip| reaches_gateway(&sites.london, ip));
         let world = World::on(sites);
         if is_provable {
-            eventually("no route is held", DEADLINE, || world.sites.london.ip("link show arctic-guard").is_err());
+            wait_until_proven(&world.sites.london);
         }
         world
     }

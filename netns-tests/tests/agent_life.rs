@@ -62,7 +62,7 @@ fn wait_for_routes(london: &Host) {
     for net in [SERVER_NET, SERVER_NET_V6] {
         wait_for_route(london, net).unwrap();
     }
-    eventually("no route is held", DEADLINE, || london.ip("link show arctic-guard").is_err());
+    world::wait_until_proven(london);
 }
 
 /// Waits until the host's policy routing rules equal `rules`, with no rule missing or duplicated.

@@ -16,7 +16,7 @@ use netns_tests::topology::{
 };
 use netns_tests::vendor::default_license;
 use netns_tests::world::{
-    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
+    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait, wait_until_proven,
 };
 use serde_json::Value;
 
@@ -304,6 +304,7 @@ fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
     is_seen_from("after the route is deleted", LONDON_WAN);
     cluster.operator.ok(&add).unwrap();
     is_seen_from("with the route again", exit_towards(other));
+    wait_until_proven(&sites.london);
     assert!(cluster.london.stop().unwrap().success());
     is_seen_from("after the agent has stopped", LONDON_WAN);
     assert!(cluster.tokyo.stop().unwrap().success());
@@ -365,6 +366,7 @@ fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
 
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
+    wait_until_proven(london);
     assert!(world.cluster.london.stop().unwrap().success());
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
     assert!(plaintext.packets() > 0 && !london.sh("nft list tables").unwrap().contains("arctic"));

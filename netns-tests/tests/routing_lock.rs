@@ -16,7 +16,7 @@ use netns_tests::topology::{
     CLIENT, CLIENT_V6, LONDON_LAN, LONDON_WAN, Profile, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at,
 };
 use netns_tests::world::{
-    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
+    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait, wait_until_proven,
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -441,6 +441,7 @@ fn connections_that_escape_a_flush_are_ended_and_older_ones_stay() {
     route("delete", &["--route", "1", "--yes"], &world);
     let older = connect(&world.sites.client, at(SERVER, ECHO_PORT));
     route("add", &["--dest-cidr", SERVER_NET], &world);
+    wait_until_proven(&world.sites.london);
     let mut escaped = vec![];
     while_paused(&mut world, |TwoSites { client, london, .. }| {
         nft(london, &format!("flush ruleset\n{track}"));

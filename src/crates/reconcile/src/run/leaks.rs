@@ -112,7 +112,8 @@ impl<S: Source> Reconcile<S> {
             may_hold || desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s))
         };
         let may_have_guards = self.source.desired().map_or(true, is_guarded);
-        let owns_rules = self.firewall.applied().is_some() && !self.settings.hands_over.is_cancelled();
+        // A process that has written no rules yet must write them too, to tell the guards from an earlier agent's other rules.
+        let owns_rules = !self.settings.hands_over.is_cancelled();
         if may_have_guards && owns_rules && (!self.is_settled() || self.has_new_plain_routes().await) {
             self.repairing_pass(Ok(None), Rewrite::Always).await;
         }
