@@ -1,7 +1,7 @@
 //! One host of harness B, and the agent processes that run on it.
 
 use crate::{
-    Names, SimClock, Skew, StreamFaults,
+    Names, SegmentFate, SimClock, Skew, StreamFaults,
     cluster::{derive, verdict_for},
     engines::{
         SimEngines,
@@ -15,6 +15,7 @@ use arctic_cluster::license::TrustRoots;
 use arctic_core::{
     model::{Family, Mono, Rng, lock},
     routing::Forwarding,
+    wire::ip::TcpEnds,
     wire::ip::UDP,
 };
 use arctic_host::{
@@ -22,6 +23,7 @@ use arctic_host::{
     kernel::{FakeKernel, Link, UplinkFacts, Verdict},
 };
 use arctic_node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
+use arctic_transport::inline::early_acks::model::Sent;
 use std::{
     net::IpAddr,
     path::Path,
@@ -125,6 +127,16 @@ impl SimHost {
         let text = format!("sent at {:?}", wire.now);
         let frame = padded_frame((self.address, SERVER_PORT).into(), (to, SERVER_PORT).into(), &text);
         wire.send(self.address, to, frame.clone()).then_some(frame)
+    }
+
+    /// Makes a program send a TCP segment by the uplink.
+    pub fn send_segment(&self, ends: TcpEnds, sent: &Sent) -> SegmentFate {
+        lock(&self.wire).send_segment(ends, sent)
+    }
+
+    /// Returns whether a TCP segment that arrives by plain routing reaches its program.
+    pub fn admits_from_wire(&self, ends: TcpEnds) -> bool {
+        lock(&self.wire).admits(ends)
     }
 
     /// Returns the frames that the agent has made arrive on the uplink since the last call.

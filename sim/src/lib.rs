@@ -28,7 +28,10 @@ mod wire;
 pub use arctic_links::line::Nat;
 pub use clock::{EPOCH, SimClock, Skew};
 pub use cluster::{Cluster, Options, captures, verdict};
-pub use engines::lan::PACKET_BYTES;
+pub use engines::{
+    lan::PACKET_BYTES,
+    wire::{SegmentFate, arriving_segment},
+};
 pub use host::SimHost;
 pub use net::{BadNames, Names};
 pub use network::LinkBytes;

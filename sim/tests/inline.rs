@@ -1,7 +1,12 @@
 //! Tests of inline servers through whole nodes, with a fake wire.
 
+use arctic_core::{model::Mono, wire::ip::TcpEnds};
+use arctic_transport::inline::{
+    early_acks::model::{Behaviour, ModelEnd, Sent, State},
+    segment::Seq,
+};
 use serde_json::json;
-use sim::{Cluster, Options, twin_run};
+use sim::{Cluster, Options, SegmentFate, arriving_segment, twin_run};
 use std::time::Duration;
 
 const SEEDS: std::ops::Range<u64> = 1..3;
@@ -100,5 +105,110 @@ fn a_member_cannot_claim_the_address_of_another_machine() {
         assert!(cluster.host("n1").forwarding().inline.peers.values().any(|peer| peer.addresses.contains(&claimed)));
         assert_eq!(fate(&mut cluster, ("n1", "n2")), Fate::OnWire);
         assert_eq!(fate(&mut cluster, ("n1", "n3")), Fate::Carried);
+    });
+}
+
+/// A TCP connection from a program on n1 to one on n2.
+struct Transfer {
+    ends: [ModelEnd; 2],
+    now: Mono,
+    /// The bytes that each program reads in a step.
+    reads: usize,
+    on_wire: [Vec<Sent>; 2],
+}
+
+impl Transfer {
+    const STEP: Duration = Duration::from_millis(10);
+
+    /// Both ends send this much and close.
+    fn open(bytes: usize) -> Self {
+        let behaviour = Behaviour {
+            initial_seq: Seq(u32::MAX - 50_000),
+            buffer_bytes: 30_000,
+            window_scale: 0,
+            congestion_window: 10_000,
+            segment_bytes: 4000,
+        };
+        let mut ends = [ModelEnd::connect(Mono::default(), behaviour), ModelEnd::listen(behaviour)];
+        for end in &mut ends {
+            end.written = bytes;
+            end.is_closed = true;
+        }
+        Self { ends, now: Mono::default(), reads: 0, on_wire: [vec![], vec![]] }
+    }
+
+    fn run_until(&mut self, cluster: &mut Cluster, limit: Duration, is_done: fn(&ModelEnd) -> bool) -> bool {
+        let deadline = self.now + limit;
+        while !self.ends.iter().all(is_done) && self.now < deadline {
+            (0..2).for_each(|at| self.step(cluster, at));
+            cluster.run_for(Self::STEP);
+            self.now = self.now + Self::STEP;
+        }
+        self.ends.iter().all(is_done)
+    }
+
+    fn step(&mut self, cluster: &Cluster, at: usize) {
+        let [local, remote] = [at, 1 - at].map(|end| (cluster.host(SERVERS[end]).address(), 7000 + end as u16).into());
+        let (host, ends, end) = (cluster.host(SERVERS[at]), TcpEnds { local, remote }, &mut self.ends[at]);
+
+        let carried = host.take_uplink_arrivals().into_iter().filter_map(|frame| Some(arriving_segment(&frame)?.1));
+        let by_wire = self.on_wire[at].drain(..).filter(|_| host.admits_from_wire(ends));
+        carried.chain(by_wire).for_each(|sent| end.handle(self.now, &sent.segment()));
+        end.read_up_to(self.now, self.reads);
+
+        while let Some(sent) = end.poll(self.now) {
+            if host.send_segment(ends, &sent) == SegmentFate::OnWire {
+                self.on_wire[1 - at].push(sent);
+            }
+        }
+    }
+
+    /// Returns a transfer of which each agent holds most, because neither program reads.
+    fn stalled(cluster: &mut Cluster) -> Self {
+        let mut transfer = Self::open(100_000);
+        assert!(transfer.run_until(cluster, 5 * SECOND, |end| end.acknowledged == end.written));
+        assert!(transfer.ends.iter().all(|end| end.received <= 30_000));
+        transfer
+    }
+}
+
+// accepts: 126-3, 126-5
+#[test]
+fn a_busy_connection_outlasts_every_way_out_of_inline() {
+    twin_run("a_busy_connection_outlasts_every_way_out_of_inline", SEEDS, |seed| {
+        let ways_out: [fn(&mut Cluster); 3] = [
+            |cluster| {
+                cluster
+                    .act(|op| async move { _ = op.put("n2", "/v1/site", json!({"inline": false})).await.expect(200) })
+            },
+            |cluster| cluster.block_udp("n2", true),
+            |cluster| cluster.reload("n1"),
+        ];
+        for way_out in ways_out {
+            let mut cluster = form(seed);
+            let mut transfer = Transfer::stalled(&mut cluster);
+            way_out(&mut cluster);
+            transfer.reads = 100;
+            assert!(
+                transfer.run_until(&mut cluster, 60 * SECOND, |end| end.has_read_all() && end.is_fin_acknowledged())
+            );
+            assert!(transfer.ends.iter().all(|end| end.read == 100_000));
+        }
+    });
+}
+
+// accepts: 126-4, 126-5
+#[test]
+fn after_a_crash_neither_end_sees_an_end_of_file_and_both_get_a_reset() {
+    twin_run("after_a_crash_neither_end_sees_an_end_of_file_and_both_get_a_reset", SEEDS, |seed| {
+        let mut cluster = form(seed);
+        let mut transfer = Transfer::stalled(&mut cluster);
+        cluster.crash("n1");
+        transfer.reads = usize::MAX;
+        assert!(!transfer.run_until(&mut cluster, 20 * SECOND, |end| end.state == State::Reset));
+
+        cluster.restart("n1");
+        assert!(transfer.run_until(&mut cluster, 10 * SECOND, |end| end.state == State::Reset));
+        assert!(transfer.ends.iter().all(|end| !end.has_fin));
     });
 }

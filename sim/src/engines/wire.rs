@@ -3,11 +3,21 @@
 use super::lan::frame;
 use arctic_core::{
     model::{Finding, Mono, lock},
-    wire::inline::CAPTURE_PROBE,
+    wire::{
+        inline::{CAPTURE_PROBE, Pin},
+        ip::TcpEnds,
+    },
 };
 use arctic_host::{
     env::BoxFuture,
     inline::{LEASE, Wire, WirePlan},
+};
+use arctic_transport::{
+    inline::{early_acks::model::Sent, segment::Segment},
+    iptun::{
+        offload::Offload,
+        packet::{Header, Role},
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,13 +36,69 @@ pub(crate) struct WireState {
     plan: WirePlan,
     /// When the capture for each remote address ends.
     leases: BTreeMap<IpAddr, Mono>,
+    /// The connections whose pin lasts until a time, and those that have [`Pin::Held`].
+    busy: BTreeMap<TcpEnds, Mono>,
+    held: BTreeSet<TcpEnds>,
     captured: VecDeque<Vec<u8>>,
     reader: Option<Waker>,
     /// The number of the process that has opened the wire last.
     owner: u64,
 }
 
+/// What the kernel does with a TCP segment that leaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SegmentFate {
+    Captured,
+    Dropped,
+    OnWire,
+}
+
+/// Returns the TCP segment in a frame that arrives, with its connection.
+pub fn arriving_segment(frame: &[u8]) -> Option<(TcpEnds, Sent)> {
+    let (offload, packet) = Offload::of(frame)?;
+    let header = Header::parse(packet).ok()?;
+    let Ok(Some(Role::Data { from, to })) = header.role(packet) else { return None };
+    let ends = TcpEnds { local: (header.dest, to).into(), remote: (header.source, from).into() };
+    Some((ends, Sent::of(&Segment::parse(packet, &header, offload)?)))
+}
+
 impl WireState {
+    pub(crate) fn send_segment(&mut self, ends: TcpEnds, sent: &Sent) -> SegmentFate {
+        let frame = [sent.head.write(ends.local, ends.remote, sent.data.len()), sent.data.clone()].concat();
+        if self.is_busy(ends) {
+            self.capture(frame);
+            return SegmentFate::Captured;
+        }
+        match self.held.contains(&ends) {
+            true => SegmentFate::Dropped,
+            false if self.send(ends.local.ip(), ends.remote.ip(), frame) => SegmentFate::Captured,
+            false => SegmentFate::OnWire,
+        }
+    }
+
+    /// Returns whether a segment that arrives by the wire reaches its end.
+    pub(crate) fn admits(&self, ends: TcpEnds) -> bool {
+        self.is_busy(ends) || !self.held.contains(&ends)
+    }
+
+    fn is_busy(&self, ends: TcpEnds) -> bool {
+        self.busy.get(&ends).is_some_and(|end| self.now < *end)
+    }
+
+    /// Sets a pin if the frame is meant for that, and returns whether it is.
+    fn set_pin(&mut self, frame: &[u8]) -> bool {
+        let Some((ends, Sent { head, .. })) = arriving_segment(frame) else { return false };
+        let password = [head.seq.0.to_be_bytes(), head.ack.0.to_be_bytes()].concat();
+        let Some(pin) = Pin::ALL.into_iter().find(|pin| pin.password(self.plan.secret)[..] == password) else {
+            return false;
+        };
+
+        self.busy.insert(ends, if pin == Pin::Free { self.now } else { self.now + LEASE });
+        self.held.remove(&ends);
+        self.held.extend((pin == Pin::Held).then_some(ends));
+        true
+    }
+
     /// Returns whether a program's frame is captured. If not, it takes plain routing.
     pub(crate) fn send(&mut self, from: IpAddr, to: IpAddr, frame: Vec<u8>) -> bool {
         let is_captured = self.plan.taken.contains(&(from, to)) && self.is_leased(to);
@@ -93,6 +159,14 @@ impl Wire for FakeWire {
         state.plan.taken.iter().map(|(_, remote)| *remote).filter(|remote| state.is_leased(*remote)).collect()
     }
 
+    fn held(&self) -> BTreeSet<TcpEnds> {
+        lock(&self.state).held.clone()
+    }
+
+    fn is_held(&self, ends: TcpEnds) -> bool {
+        lock(&self.state).held.contains(&ends)
+    }
+
     fn leads_to(&self, _: IpAddr) -> bool {
         true
     }
@@ -107,8 +181,12 @@ impl Wire for FakeWire {
         Poll::Ready(captured.len())
     }
 
-    fn write(&self, frame: &[u8]) -> io::Result<()> {
-        lock(&self.state).arrived.push(frame.to_vec());
+    fn write(&self, frame: &[u8], rest: &[u8]) -> io::Result<()> {
+        let frame = [frame, rest].concat();
+        let mut state = lock(&self.state);
+        if !state.set_pin(&frame) {
+            state.arrived.push(frame);
+        }
         Ok(())
     }
 
@@ -126,6 +204,8 @@ impl Wire for FakeWire {
         let mut state = lock(&self.state);
         state.plan = WirePlan::default();
         state.leases.clear();
+        state.busy.clear();
+        state.held.clear();
         state.captured.clear();
     }
 }

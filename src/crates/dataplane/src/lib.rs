@@ -10,6 +10,7 @@
 //! | `proxy` | Forwards captured TCP connections from the source peer to the target peer (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
+//! | `output` | Collects the packets of one batch for `inline` and `tunnel`. | `Output` |
 //! | `firewall` | Asks the host's firewall about the TCP connections that a target peer opens (dataplane.md §7). | `Firewall` |
 //! | `session` | Drives the session with each peer, which carries `kcp` streams and IP packets. | `Sessions`, `Driver` |
 //! | `tcp` | The transport with one TLS connection for each stream (dataplane.md §2). | `Pools` |
@@ -38,6 +39,7 @@ mod firewall;
 mod host;
 mod inline;
 mod lifecycle;
+mod output;
 mod permits;
 mod platform;
 mod proxy;

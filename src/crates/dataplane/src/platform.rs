@@ -65,12 +65,6 @@ pub(crate) enum Bound {
     Simulated(Box<dyn SimulatedSocket>),
 }
 
-pub(crate) struct OpenedWire {
-    pub wire: Arc<dyn Wire>,
-    /// The same wire, if it can hand connections to the proxy.
-    pub linux: Option<Arc<LinuxWire>>,
-}
-
 impl Platform {
     /// Returns whether the TCP proxy and the `tcp` transport are available. They need the kernel's sockets, so a simulation lacks
     /// them.
@@ -120,13 +114,10 @@ impl Platform {
         }
     }
 
-    pub(crate) fn open_wire(&self, own_mark: u32) -> io::Result<OpenedWire> {
+    pub(crate) fn open_wire(&self, own_mark: u32) -> io::Result<Arc<dyn Wire>> {
         match self {
-            Self::Linux => {
-                let linux = Arc::new(LinuxWire::open(MarkMask::new(own_mark).ok_or(io::ErrorKind::InvalidInput)?)?);
-                Ok(OpenedWire { wire: linux.clone(), linux: Some(linux) })
-            }
-            Self::Simulated(host) => Ok(OpenedWire { wire: host.wire(), linux: None }),
+            Self::Linux => Ok(Arc::new(LinuxWire::open(MarkMask::new(own_mark).ok_or(io::ErrorKind::InvalidInput)?)?)),
+            Self::Simulated(host) => Ok(host.wire()),
         }
     }
 

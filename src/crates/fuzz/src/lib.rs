@@ -7,6 +7,7 @@
 
 pub mod channel_frames;
 pub mod dhcp;
+pub mod early_acks;
 pub mod gossip;
 pub mod invitations;
 pub mod kcp_packets;

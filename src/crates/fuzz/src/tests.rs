@@ -33,4 +33,4 @@ macro_rules! smoke_tests {
     )*};
 }
 
-smoke_tests!(channel_frames, dhcp, gossip, invitations, kcp_packets, nftables, session, tls_records);
+smoke_tests!(channel_frames, dhcp, early_acks, gossip, invitations, kcp_packets, nftables, session, tls_records);

@@ -1,7 +1,10 @@
 //! The place between a host's network stack and its uplinks, in which an inline server sits (docs/internals/inline.md).
 
 use crate::env::BoxFuture;
-use arctic_core::model::{Finding, InlineAddress, OnWire, PeerId};
+use arctic_core::{
+    model::{Finding, InlineAddress, OnWire, PeerId},
+    wire::ip::TcpEnds,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -28,8 +31,10 @@ pub struct WirePlan {
     pub own_ports: BTreeSet<(u8, u16)>,
     /// The same for the agents of the peers.
     pub peer_ports: BTreeSet<(u8, SocketAddr)>,
-    /// Whether connections may be handed to the proxy.
-    pub has_short_cut: bool,
+    /// What the agent's segments prove themselves with when they set a [`Pin`](arctic_core::wire::inline::Pin).
+    pub secret: [u8; 8],
+    /// Whether an earlier process is draining. If that is of 0.7.0, it needs its rules.
+    pub has_predecessor: bool,
 }
 
 /// Takes packets as they leave an interface, and makes packets arrive on it.
@@ -42,12 +47,16 @@ pub trait Wire: Send + Sync {
     fn damaged(&self) -> BoxFuture<'_, ()>;
     /// Returns the remote addresses whose packets the previous process of a reload has been capturing.
     fn inherited(&self) -> BTreeSet<IpAddr>;
+    /// Returns the connections for which an agent has acknowledged bytes that it has not delivered.
+    fn held(&self) -> BTreeSet<TcpEnds>;
+    fn is_held(&self, ends: TcpEnds) -> bool;
     /// Returns whether plain routing leads to an address by one of the plan's interfaces.
     fn leads_to(&self, address: IpAddr) -> bool;
 
     fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize>;
-    /// Makes a packet arrive on the interface of its destination.
-    fn write(&self, frame: &[u8]) -> io::Result<()>;
+    /// Makes a packet arrive on the interface of its destination. Its frame begins with at least the IP header, and
+    /// continues with `rest`.
+    fn write(&self, frame: &[u8], rest: &[u8]) -> io::Result<()>;
     /// Returns whether one frame may hold several UDP datagrams.
     fn joins_datagrams(&self) -> bool;
 

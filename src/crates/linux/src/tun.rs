@@ -49,7 +49,7 @@ impl Tun {
         let index = read_link(&rtnl, &name)?.index;
         set_up(&rtnl, index, &name, mtu)?;
         add_address(&rtnl, index)?;
-        let joins_datagrams = enable_offloads(&file)?;
+        let joins_datagrams = enable_offloads(&file, 0)?;
         // SAFETY: the `File` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
         let file = unsafe { AsyncFd::register(file) }?;
         Ok(Self { file, rtnl, name, index, joins_datagrams })
@@ -172,8 +172,8 @@ pub fn open_clone_device() -> io::Result<File> {
 }
 
 /// Enables checksum offload and, if it is allowed and supported, UDP segmentation offload. Frames from the kernel may then
-/// lack a checksum or hold several datagrams. Returns whether segmentation offload is enabled.
-pub(crate) fn enable_offloads(file: &File) -> io::Result<bool> {
+/// lack a checksum or hold several datagrams. `further` are other kinds of segmentation. Returns whether that of UDP is enabled.
+pub(crate) fn enable_offloads(file: &File, further: libc::c_uint) -> io::Result<bool> {
     let offer = |features: libc::c_uint| {
         // SAFETY: TUNSETOFFLOAD takes an integer rather than a pointer, and the descriptor is open.
         let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(features)) };
@@ -182,9 +182,9 @@ pub(crate) fn enable_offloads(file: &File) -> io::Result<bool> {
     if !super::segmentation::is_allowed() {
         return offer(libc::TUN_F_CSUM).map(|()| false);
     }
-    match offer(libc::TUN_F_CSUM | libc::TUN_F_USO4 | libc::TUN_F_USO6) {
+    match offer(libc::TUN_F_CSUM | further | libc::TUN_F_USO4 | libc::TUN_F_USO6) {
         Ok(()) => Ok(true),
-        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => offer(libc::TUN_F_CSUM).map(|()| false),
+        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => offer(libc::TUN_F_CSUM | further).map(|()| false),
         Err(e) => Err(e),
     }
 }

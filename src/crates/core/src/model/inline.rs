@@ -20,7 +20,7 @@ pub struct InlineSettings {
     pub interfaces: Vec<String>,
     /// The address that 1:1 NAT maps to this host.
     pub public_address: Option<IpAddr>,
-    /// Whether TCP connections may take the proxy.
+    /// Whether TCP connections may get early ACKs.
     pub short_cut: bool,
     /// Whether the cluster's administrators may change the server.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -72,68 +72,33 @@ pub enum OnWire {
     NotAccepted,
 }
 
-/// Why a TCP connection between inline servers travels as packets. The discriminant is its code between the agents.
+/// Why a TCP connection between inline servers gets no early ACKs. The discriminant is its code between the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Doubt {
     TurnedOff = 1,
-    Unsupported = 2,
     Options = 3,
-    NotLocal = 4,
-    Translated = 5,
-    Untracked = 6,
-    Helper = 7,
-    Bound = 8,
-    NoPlainListener = 9,
-    PortInUse = 10,
-    Loopback = 11,
     Busy = 12,
     Older = 13,
-    Refused = 14,
-    Declined = 15,
+    Far = 16,
+    EarlierRelease = 17,
 }
 
 impl Doubt {
-    const ALL: [Self; 15] = [
-        Self::TurnedOff,
-        Self::Unsupported,
-        Self::Options,
-        Self::NotLocal,
-        Self::Translated,
-        Self::Untracked,
-        Self::Helper,
-        Self::Bound,
-        Self::NoPlainListener,
-        Self::PortInUse,
-        Self::Loopback,
-        Self::Busy,
-        Self::Older,
-        Self::Refused,
-        Self::Declined,
-    ];
-
     pub(crate) fn from_code(code: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|doubt| *doubt as u8 == code)
+        let all = [Self::TurnedOff, Self::Options, Self::Busy, Self::Older, Self::Far, Self::EarlierRelease];
+        all.into_iter().find(|doubt| *doubt as u8 == code)
     }
 
     /// Describes the reason as a clause that follows "because".
     pub fn describe(self) -> &'static str {
         match self {
             Self::TurnedOff => "the short cut is turned off",
-            Self::Unsupported => "a server's kernel cannot offer the short cut",
-            Self::Options => "its handshake has data, or options such as MD5, AO or MPTCP",
-            Self::NotLocal => "its client is not one of the server's own programs",
-            Self::Translated => "NAT applies to it",
-            Self::Untracked => "notrack, synproxy or a conntrack zone applies to it",
-            Self::Helper => "a conntrack helper applies to it",
-            Self::Bound => "one of its sockets is bound to an interface",
-            Self::NoPlainListener => "tproxy, a guest or a SYN cookie has responded instead of a plain listener",
-            Self::PortInUse => "the proxy cannot keep its ports",
-            Self::Loopback => "a firewall or a policy rule stops the proxy's segments on the loopback interface",
-            Self::Busy => "the proxy has no room for more new connections",
-            Self::Older => "its handshake did not pass through this agent",
-            Self::Refused => "the server has refused it",
-            Self::Declined => "the client's server could not hand it to the proxy",
+            Self::Options => "its handshake has data, or it has options such as MD5, AO or MPTCP",
+            Self::Busy => "an agent has no memory to spare, or is about to stop",
+            Self::Older => "its handshake did not pass through both agents",
+            Self::Far => "one of its ends is far from its server",
+            Self::EarlierRelease => "the other server's agent is older than 0.8.0",
         }
     }
 }

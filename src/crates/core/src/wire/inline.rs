@@ -5,16 +5,18 @@
 //! | [`AddressChallenge`] | Plain UDP to an offered address | `magic:8 from:16 to:16 nonce:16` |
 //! | The capture probe | Like a challenge, but its sender captures it | `magic:8` |
 //! | [`Report`] | A datagram of the session | `magic:8 stance:u8 has_echo:u8 nonce:16`, then `length:u8 address` for each address |
+//! | [`Notice`] | A datagram of the session | `magic:8 kind:u8`, then the [ends](put_ends) of its connection |
 //! | An IP packet | A datagram of the session | The packet, followed by one byte for its [`Tag`] |
 
-use super::ip::{address, octets};
+use super::ip::{TcpEnds, address, octets};
 use crate::model::{Doubt, PeerId};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The whole payload of the datagram with which an agent renews its lease, and tests that it captures packets.
 pub const CAPTURE_PROBE: [u8; 8] = *b"\0ac\0take";
 const CHALLENGE: &[u8] = b"\0ac\0addr";
 const REPORT: &[u8] = b"\0ac\0wire";
+const NOTICE: &[u8] = b"\0ac\0lost";
 
 pub type Nonce = [u8; 16];
 
@@ -90,32 +92,112 @@ impl Report {
     }
 }
 
-/// The byte after an inline packet. A packet of the IP tunnel has none, which tells the two apart.
+/// The bytes that [`put_ends`] writes.
+pub const ENDS_BYTES: usize = 2 * (16 + 2);
+
+/// Names a connection to the other agent by its offered addresses: `address:16 port:u16` of the local end, then of the remote one.
+pub fn put_ends(out: &mut Vec<u8>, ends: TcpEnds) {
+    for end in [ends.local, ends.remote] {
+        let address = match end.ip() {
+            IpAddr::V4(address) => address.to_ipv6_mapped(),
+            IpAddr::V6(address) => address,
+        };
+        out.extend(address.octets());
+        out.extend(end.port().to_be_bytes());
+    }
+}
+
+/// Reads what the other agent has written with [`put_ends`], whose local end is the remote one here.
+pub fn take_ends(bytes: &mut &[u8]) -> Option<TcpEnds> {
+    let mut take_end = || {
+        let address = IpAddr::from(*bytes.split_off(..16)?.first_chunk::<16>()?).to_canonical();
+        Some(SocketAddr::new(address, u16::from_be_bytes(*bytes.split_off(..2)?.first_chunk()?)))
+    };
+    let remote = take_end()?;
+    let local = take_end()?;
+    (local.is_ipv4() == remote.is_ipv4()).then_some(TcpEnds { local, remote })
+}
+
+/// What the agents tell each other about a connection that cannot go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Notice {
+    /// Acknowledged bytes are lost, so the receiver of this notice must reset its end.
+    Lost = 0,
+    Understood = 1,
+}
+
+impl Notice {
+    pub fn encode(self, ends: TcpEnds) -> Vec<u8> {
+        let mut out = [NOTICE, &[self as u8]].concat();
+        put_ends(&mut out, ends);
+        out
+    }
+
+    pub fn decode(datagram: &[u8]) -> Option<(Self, TcpEnds)> {
+        let (&kind, mut rest) = datagram.strip_prefix(NOTICE)?.split_first()?;
+        let notice = [Self::Lost, Self::Understood].into_iter().nth(kind.into())?;
+        Some((notice, take_ends(&mut rest)?))
+    }
+}
+
+/// What the kernel does with the segments of one TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Pin {
+    /// It treats them like all other packets between the same addresses.
+    #[default]
+    Free = 0,
+    /// It captures them for one lease, even if those addresses have returned to the wire.
+    Busy = 1,
+    /// It captures them in the same way, and drops them once the lease has ended, because the agent has acknowledged bytes.
+    Held = 2,
+}
+
+impl Pin {
+    pub const ALL: [Self; 3] = [Self::Free, Self::Busy, Self::Held];
+
+    /// Returns the sequence and the acknowledgement number of the segment by which an agent sets this pin.
+    pub fn password(self, mut secret: [u8; 8]) -> [u8; 8] {
+        secret[7] = self as u8;
+        secret
+    }
+}
+
+/// The byte after an inline packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tag {
     Plain,
-    /// The sender is ready to hand the connection of this SYN or SYN-ACK to the proxy.
-    ShortCut,
-    /// The connection of this SYN or SYN-ACK travels as packets.
+    /// The sender's agent would feed a burst of this TCP connection.
+    EarlyAcks,
     Packets(Doubt),
 }
 
 impl Tag {
-    const SHORT_CUT: u8 = 0xff;
+    const EARLY_ACKS: u8 = 0xfe;
+
+    /// Returns the tag of a datagram whose IP packet has `packet_bytes`. A packet of the IP tunnel has none, which tells the two
+    /// apart. A value that only another release knows counts as plain.
+    pub fn of(datagram: &[u8], packet_bytes: usize) -> Option<Self> {
+        let &[byte] = datagram.get(packet_bytes..)? else { return None };
+        Some(match byte {
+            Self::EARLY_ACKS => Self::EarlyAcks,
+            code => Doubt::from_code(code).map_or(Self::Plain, Self::Packets),
+        })
+    }
 
     pub fn encode(self) -> u8 {
         match self {
             Self::Plain => 0,
-            Self::ShortCut => Self::SHORT_CUT,
+            Self::EarlyAcks => Self::EARLY_ACKS,
             Self::Packets(doubt) => doubt as u8,
         }
     }
 
-    /// A reason that only a later release knows counts as none.
-    pub fn decode(byte: u8) -> Self {
-        match byte {
-            Self::SHORT_CUT => Self::ShortCut,
-            code => Doubt::from_code(code).map_or(Self::Plain, Self::Packets),
+    /// Returns why the agent that has tagged a TCP segment would not feed a burst.
+    pub fn doubt(self) -> Option<Doubt> {
+        match self {
+            Self::Plain => Some(Doubt::EarlierRelease),
+            Self::EarlyAcks => None,
+            Self::Packets(doubt) => Some(doubt),
         }
     }
 }
@@ -140,8 +222,21 @@ mod tests {
     }
 
     #[test]
-    fn every_known_tag_has_a_byte_of_its_own() {
-        let known = (0..=u8::MAX).filter(|byte| Tag::decode(*byte).encode() == *byte);
-        assert!(known.eq((0..=Doubt::Declined as u8).chain([Tag::SHORT_CUT])));
+    fn a_notice_names_its_connection_from_the_side_of_its_reader() {
+        for [local, remote] in [["192.0.2.1:1", "192.0.2.2:2"], ["[2001:db8::1]:1", "[2001:db8::2]:2"]] {
+            let (local, remote) = (local.parse().unwrap(), remote.parse().unwrap());
+            let bytes = Notice::Lost.encode(TcpEnds { local, remote });
+            assert_eq!(Notice::decode(&bytes), Some((Notice::Lost, TcpEnds { local: remote, remote: local })));
+            assert!((0..bytes.len()).all(|length| Notice::decode(&bytes[..length]).is_none()));
+        }
+    }
+
+    #[test]
+    fn only_one_byte_after_a_packet_is_a_tag_and_an_unknown_one_allows_no_early_acks() {
+        assert_eq!([Tag::of(&[0; 20], 20), Tag::of(&[0; 22], 20)], [None; 2]);
+        for tag in [Tag::Plain, Tag::EarlyAcks, Tag::Packets(Doubt::Far)] {
+            assert_eq!(Tag::of(&[tag.encode()], 0), Some(tag));
+        }
+        assert_eq!(Tag::of(&[0xff], 0).and_then(Tag::doubt), Some(Doubt::EarlierRelease));
     }
 }

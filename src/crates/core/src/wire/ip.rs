@@ -1,6 +1,6 @@
 //! IANA protocol numbers, addresses and checksums in IP packets.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 pub const ICMP: u8 = 1;
 pub const TCP: u8 = 6;
@@ -48,18 +48,11 @@ pub fn fold(mut sum: u32) -> u16 {
     sum as u16
 }
 
-/// One end of a TCP connection, as its SYN or SYN-ACK describes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TcpEnd {
-    pub address: std::net::SocketAddr,
-    pub initial_sequence: u32,
-    pub window: u16,
-    pub mss: u16,
-    pub window_scale: Option<u8>,
-    pub permits_sack: bool,
-    pub timestamp: Option<u32>,
-    pub hop_limit: u8,
-    pub dscp: u8,
+/// The addresses and ports of a TCP connection, as one host sees them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TcpEnds {
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
 }
 
 #[cfg(test)]

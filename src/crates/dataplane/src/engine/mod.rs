@@ -8,12 +8,12 @@ use crate::{
     diagnostics::Prober,
     firewall::Firewall,
     host::Host,
-    inline::Inline,
+    inline::{Ending, Inline},
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
     proxy::{
-        Admission, Chooser, Copier, Destinations, Dscps, Exit, Intercept, ListenError, Moves, Outages, Reachability,
-        ReturnRoutes, Source, SynAckGate, Targets, synack,
+        Admission, Chooser, Copier, Destinations, Dscps, Exit, Feed, Intercept, ListenError, Moves, Outages,
+        Reachability, ReturnRoutes, Source, SynAckGate, Targets, synack,
     },
     session::{self, Callees, Predecessors, Sessions},
     shaper::Shaper,
@@ -70,6 +70,7 @@ pub struct Engine {
     pub(crate) source: Arc<Source>,
     pub(crate) exit: Arc<Exit>,
     gate: Arc<SynAckGate>,
+    inline: Weak<Inline>,
     prober: Arc<Prober>,
     #[cfg(test)]
     stream_port: u16,
@@ -201,15 +202,19 @@ impl Engine {
             )
         });
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
-        let inline =
-            ports.map(|_| Inline::start(config, source.clone(), exit.short_cuts.clone(), inline_rng, is_reload));
+        let inline = ports.map(|_| Inline::start(config, source.clone(), inline_rng, is_reload));
         let inline = inline.as_ref().map_or_else(Weak::new, Arc::downgrade);
-        let challenged = inline.clone();
+        let [delivering, challenged, feeding] = [(); 3].map(|()| inline.clone());
+        let feed: Feed = Arc::new(move |stream, peer, early| {
+            feeding.upgrade().inspect(|inline| inline.accept_burst(stream, peer, early));
+        });
         let moving = Arc::downgrade(&source);
         sessions.start(Callees {
-            accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),
+            accept: Box::new(move |stream, peer| {
+                _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer, feed.clone()))
+            }),
             deliver: Box::new(move |peer, batch| {
-                inline.upgrade().inspect(|inline| inline.deliver(peer, batch));
+                delivering.upgrade().inspect(|inline| inline.deliver(peer, batch));
                 packets.upgrade().filter(|_| !batch.is_empty()).inspect(|tunnel| tunnel.deliver(peer, batch));
             }),
             receive_plain: Box::new(move |way, datagram| {
@@ -224,6 +229,7 @@ impl Engine {
             source,
             exit,
             gate,
+            inline,
             prober,
             #[cfg(test)]
             stream_port,
@@ -281,7 +287,7 @@ impl Engine {
     /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows continue.
     pub async fn retire(&self) {
         if !self.control.lifecycle().phase().is_stopping() {
-            self.exit.short_cuts.settle().await;
+            self.drain_bursts(Ending::Reload).await;
         }
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
@@ -331,7 +337,14 @@ impl Engine {
     /// Flushes, for a limited time, the buffered data of flows whose sender has finished, and logs what remains
     /// undelivered. No new flows are accepted afterwards.
     pub(crate) async fn finish_deliveries(&self) {
-        self.source.copier.deliveries.finish(&self.control, self.source.timing.stalled_stop).await;
+        let proxied = self.source.copier.deliveries.finish(&self.control, self.source.timing.stalled_stop);
+        tokio::join!(biased; proxied, self.drain_bursts(Ending::Stop));
+    }
+
+    async fn drain_bursts(&self, ending: Ending) {
+        if let Some(inline) = self.inline.upgrade() {
+            inline.drain(ending).await;
+        }
     }
 
     /// Shuts the engine down: flushes the flows whose sender has finished, resets all other flows, closes the
@@ -399,7 +412,6 @@ fn assemble(
         detours: config.detours.clone(),
         return_routes: ReturnRoutes::new(config.findings.clone()),
         firewall,
-        short_cuts: Arc::default(),
         admission: Admission::default(),
         instance: sessions.instance,
         sessions: sessions.clone(),

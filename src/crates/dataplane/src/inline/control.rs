@@ -1,7 +1,7 @@
 //! Exchanges challenges and reports with the inline peers, and turns what they show into a plan for the wire.
 
-use super::Running;
-use crate::lifecycle::Phase;
+use super::{Running, connections::Route};
+use crate::{lifecycle::Phase, session::Retained};
 use arctic_core::{
     model::{Mono, OnWire, PeerId, Rng, Way, lock},
     routing::{Forwarding, InlineHost, PeerPath},
@@ -14,7 +14,6 @@ use arctic_host::{env::EngineSetup, inline::WirePlan};
 use arctic_transport::inline::neighbour::{Neighbour, TICK};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -27,6 +26,8 @@ use tokio::{
 /// The flow of the reports in a session. The IDs of IP flows have only 32 bits.
 const REPORT_FLOW: u64 = 1 << 41;
 const SECOND: Duration = Duration::from_secs(1);
+/// How long the session with a former inline peer stays, even without a burst. That peer may have begun one before it knew.
+const PARTING_FOR: Duration = Duration::from_secs(3);
 
 pub(super) struct Control {
     peers: BTreeMap<PeerId, Peer>,
@@ -34,8 +35,10 @@ pub(super) struct Control {
     own_ports: BTreeSet<(u8, u16)>,
     /// The addresses that the previous process of a reload has taken, until the first plan has been made.
     inherited: Option<BTreeSet<IpAddr>>,
-    /// Whether there may be proxied connections. They need their rules even after the short cut has been turned off.
-    has_had_short_cut: bool,
+    /// This host's last settings as an inline server.
+    own: InlineHost,
+    /// The former inline peers whose bursts may still need their session, and when each has gone.
+    parting: BTreeMap<PeerId, (Mono, Option<Retained>)>,
     is_stopping: bool,
 }
 
@@ -44,6 +47,7 @@ struct Peer {
     neighbour: Neighbour,
     /// The last report that the peer was sent without a challenge.
     told: Report,
+    session: Option<Retained>,
 }
 
 /// What one step of the control loop has decided.
@@ -71,29 +75,54 @@ fn ports_of(path: &PeerPath) -> impl Iterator<Item = (u8, u16)> + '_ {
 
 impl Control {
     pub(crate) fn new(rng: Rng, own_ports: BTreeSet<(u8, u16)>, inherited: Option<BTreeSet<IpAddr>>) -> Self {
-        let has_had_short_cut = inherited.is_some();
-        Self { peers: BTreeMap::new(), rng, own_ports, inherited, has_had_short_cut, is_stopping: false }
+        Self {
+            peers: BTreeMap::new(),
+            rng,
+            own_ports,
+            inherited,
+            own: InlineHost::default(),
+            parting: BTreeMap::new(),
+            is_stopping: false,
+        }
     }
 
-    fn follow(&mut self, now: Mono, forwarding: &Forwarding, own: &InlineHost) {
+    /// Returns whether no peer can still have a burst that needs this host.
+    pub(crate) fn has_parted(&self) -> bool {
+        self.peers.is_empty() && self.parting.is_empty()
+    }
+
+    fn follow(&mut self, now: Mono, forwarding: &Forwarding, busy: &[Route]) {
+        if let Some(own) = &forwarding.inline.own {
+            self.own.clone_from(own);
+        }
+        let is_inline = |id: &PeerId| forwarding.inline.own.is_some() && forwarding.inline.peers.contains_key(id);
+        for (id, gone) in self.peers.extract_if(.., |id, _| !is_inline(id)) {
+            self.parting.insert(id, (now, gone.session));
+        }
+        self.parting.retain(|id, (since, _)| {
+            let is_needed = now.saturating_since(*since) < PARTING_FOR || busy.iter().any(|route| route.peer == *id);
+            is_needed && !is_inline(id)
+        });
+
         let inherited = self.inherited.take();
-        self.has_had_short_cut |= own.short_cut;
-        self.peers.retain(|id, _| forwarding.inline.peers.contains_key(id));
-        for (id, offers) in &forwarding.inline.peers {
+        for (id, offers) in forwarding.inline.peers.iter().filter(|(id, _)| is_inline(id)) {
             let neighbour = &mut self.peers.entry(*id).or_default().neighbour;
             neighbour.set_offers(now, &offers.addresses, offers.is_paused);
             if let Some(taken) = &inherited {
-                neighbour.inherit(now, taken, own.addresses.iter().map(|address| address.offered));
+                neighbour.inherit(now, taken, self.own.addresses.iter().map(|address| address.offered));
             }
         }
     }
 
-    fn step(&mut self, now: Mono, local: PeerId, forwarding: &Forwarding, own: &InlineHost) -> Step {
-        self.follow(now, forwarding, own);
+    /// `busy` are the connections with a pin, which need their rules whatever has become of their addresses.
+    fn step(&mut self, now: Mono, local: PeerId, forwarding: &Forwarding, busy: &[Route]) -> Step {
+        self.follow(now, forwarding, busy);
+        let own = &self.own;
         let mut step = Step::default();
         step.plan.own.clone_from(&own.addresses);
         step.plan.own_ports.clone_from(&self.own_ports);
-        step.plan.has_short_cut = self.has_had_short_cut;
+        step.plan.remote.extend(busy.iter().map(|route| route.ends.remote.ip()));
+        step.reports.extend(self.parting.keys().map(|id| (*id, goodbye())));
 
         for (&id, peer) in &mut self.peers {
             let Some(path) = forwarding.peers.get(&id) else { continue };
@@ -124,14 +153,19 @@ impl Control {
     }
 }
 
+fn goodbye() -> Report {
+    Report { stance: Stance::Stopping, ..Report::default() }
+}
+
 impl Peer {
     fn report(&self, now: Mono, is_stopping: bool) -> Report {
-        if is_stopping { Report { stance: Stance::Stopping, ..Report::default() } } else { self.neighbour.report(now) }
+        if is_stopping { goodbye() } else { self.neighbour.report(now) }
     }
 }
 
 impl Running {
-    pub(super) async fn control(self: &Arc<Self>, plans: &watch::Sender<Option<WirePlan>>) -> Infallible {
+    /// Runs until this host is no inline server any more, and its last burst has ended.
+    pub(super) async fn control(self: &Arc<Self>, plans: &watch::Sender<Option<WirePlan>>) {
         let mut forwarding = self.source.forwarding.clone();
         let [mut tick, mut second] = [TICK, SECOND].map(interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -148,20 +182,45 @@ impl Running {
                 Ok(()) = forwarding.changed() => {}
                 _ = tick.tick() => {}
                 _ = second.tick() => {
-                    self.short_cuts.expire();
+                    self.connections.expire(self.sessions().now());
                     self.handle_second();
                 }
                 () = self.news.notified() => {}
             }
             let snapshot = forwarding.borrow_and_update().clone();
+            let has_left = snapshot.inline.own.is_none();
             self.step(snapshot, plans);
+            if has_left && lock(&self.control).has_parted() {
+                return;
+            }
         }
     }
 
     fn step(self: &Arc<Self>, forwarding: Arc<Forwarding>, plans: &watch::Sender<Option<WirePlan>>) {
-        let Some(own) = &forwarding.inline.own else { return };
-        let step = lock(&self.control).step(self.sessions().now(), self.source.local, &forwarding, own);
-        lock(&self.packets).follow(forwarding.clone(), step.credible);
+        let sessions = self.sessions();
+        let busy = Vec::from_iter(self.connections.busy().iter().map(|followed| followed.route));
+        let lost = std::mem::take(&mut *lock(&self.lost));
+
+        let mut control = lock(&self.control);
+        let mut step = control.step(sessions.now(), self.source.local, &forwarding, &busy);
+        for (id, peer) in
+            control.peers.iter_mut().filter(|(_, peer)| !peer.session.as_ref().is_some_and(Retained::is_current))
+        {
+            peer.session = sessions.retain(*id);
+        }
+        let own = control.own.clone();
+        drop(control);
+
+        lock(&self.packets).follow(forwarding, &own, step.credible);
+        let mut policy = lock(&self.connections.policy);
+        policy.is_on = own.short_cut;
+        policy.carried.clone_from(&step.plan.taken);
+        drop(policy);
+
+        step.plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));
+        step.plan.secret = self.secret;
+        step.plan.has_predecessor = sessions.has_predecessor();
+        *lock(&self.lost) = self.reset_lost(lost);
 
         let plan = Some(step.plan);
         plans.send_if_modified(|known| std::mem::replace(known, plan) != *known);
@@ -183,18 +242,20 @@ impl Running {
         drop(control);
 
         // The sessions are about to close, so the report leaves at once, and twice in case one is lost.
-        let report = Report { stance: Stance::Stopping, ..Report::default() };
         for &peer in peers.iter().chain(&peers) {
-            self.send_report(peer, &report);
+            self.send_report(peer, &goodbye());
             self.sessions().driver(peer).inspect(|driver| driver.pass(self.sessions()));
         }
     }
 
     /// Sends a report and ignores errors, because the next challenge repeats it.
     fn send_report(&self, peer: PeerId, report: &Report) {
+        self.send_message(peer, &report.encode());
+    }
+
+    pub(super) fn send_message(&self, peer: PeerId, message: &[u8]) {
         let Some(driver) = self.sessions().driver(peer) else { return };
-        let _ =
-            driver.with_peer(|peer| peer.send_datagram(self.sessions().now(), &report.encode(), REPORT_FLOW, false));
+        let _ = driver.with_peer(|peer| peer.send_datagram(self.sessions().now(), message, REPORT_FLOW, false));
         driver.wake();
     }
 

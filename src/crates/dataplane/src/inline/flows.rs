@@ -1,4 +1,4 @@
-//! Lists and counts the flows that travel as packets between inline servers. Both servers list each flow.
+//! Lists and counts the flows between inline servers. Both servers list each flow.
 
 use crate::stats::{Counters, OpenFlow, ServiceCounters};
 use arctic_core::{
@@ -7,7 +7,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::env::FlowEnds;
-use arctic_transport::inline::segment::Kind;
+use arctic_transport::inline::segment::{ACK, FIN, RST, SYN};
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     net::SocketAddr,
@@ -18,6 +18,7 @@ const IDLE_SECONDS_MAX: u32 = 60;
 /// How long a closed TCP connection is still listed, so that its last segments do not begin another flow.
 const CLOSED_SECONDS_MAX: u32 = 3;
 const IDLE: &str = "no packets for one minute";
+const NO_BULK: &str = "it has not sent in bulk";
 /// The most flows that are listed. The packets of further ones count only in their service's totals and in the usage.
 const FLOWS_MAX: usize = 16_384;
 
@@ -29,21 +30,30 @@ pub(super) struct FlowKey {
     pub remote: SocketAddr,
 }
 
-/// One packet between this host and a peer.
-pub(super) struct Sighting<'a> {
+/// How a TCP connection has been carried so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TcpWay {
+    /// Without a doubt, it only has not sent enough.
+    Packets(Option<Doubt>),
+    EarlyAcks,
+}
+
+/// One packet between this host and a peer, or several segments of a burst.
+pub(super) struct Seen {
     pub key: FlowKey,
-    pub local_id: PeerId,
-    pub peer_id: PeerId,
-    pub peer: &'a InlinePeer,
+    pub peer: PeerId,
     pub is_leaving: bool,
-    /// Whether the packet shows that its sender is the server. Otherwise the sender of a flow's first packet counts as its client.
-    pub is_response: bool,
     pub bytes: usize,
-    /// The kind of a TCP segment.
-    pub kind: Option<Kind>,
-    pub doubt: Option<Doubt>,
-    /// Whether the connection may still take the short cut, so that it is not listed yet.
-    pub is_undecided: bool,
+    /// The flags of a TCP segment.
+    pub flags: u8,
+    pub way: Option<TcpWay>,
+}
+
+/// What has been [`Seen`], with the services to which it may belong.
+pub(super) struct Sighting<'a> {
+    pub seen: &'a Seen,
+    pub local_id: PeerId,
+    pub peer: &'a InlinePeer,
 }
 
 /// The service of a packet, and its direction in that service.
@@ -64,17 +74,30 @@ struct Flow {
     idle_seconds: u32,
     /// Whether the remote and the local end of a TCP connection have finished.
     has_finished: [bool; 2],
+    way: Option<TcpWay>,
 }
 
 impl Flow {
-    fn follow_segment(&mut self, kind: Kind, is_leaving: bool) {
-        match kind {
-            Kind::Syn => self.has_finished = [false; 2],
-            Kind::Fin => self.has_finished[usize::from(is_leaving)] = true,
-            Kind::Reset => self.has_finished = [true; 2],
-            Kind::SynAck | Kind::Other => return,
+    fn follow_segment(&mut self, flags: u8, is_leaving: bool) {
+        match flags & (FIN | SYN | RST | ACK) {
+            SYN => self.has_finished = [false; 2],
+            _ if flags & RST != 0 => self.has_finished = [true; 2],
+            _ if flags & FIN != 0 => self.has_finished[usize::from(is_leaving)] = true,
+            _ => return,
         }
         self.listed.ends(if self.is_closed() { "closed" } else { IDLE });
+    }
+
+    fn follow_way(&mut self, way: TcpWay) {
+        if self.way.replace(way) == Some(way) {
+            return;
+        }
+        let (carrier, explanation) = match way {
+            TcpWay::Packets(doubt) => (FlowCarrier::Tunnel, Some(doubt.map_or(NO_BULK, Doubt::describe))),
+            TcpWay::EarlyAcks => (FlowCarrier::Kcp, None),
+        };
+        self.listed.set_carrier(carrier);
+        self.listed.explain(explanation);
     }
 
     fn is_closed(&self) -> bool {
@@ -84,16 +107,17 @@ impl Flow {
 
 impl Sighting<'_> {
     fn has_local_client(&self) -> bool {
-        self.is_leaving != self.is_response
+        // Unless a packet is a SYN-ACK, the sender of a flow's first one counts as its client.
+        self.seen.is_leaving != (self.seen.flags & (SYN | ACK) == SYN | ACK)
     }
 
     fn ends(&self) -> FlowEnds {
-        let FlowKey { protocol, local, remote } = self.key;
+        let FlowKey { protocol, local, remote } = self.seen.key;
         let carrier = FlowCarrier::Tunnel;
         if self.has_local_client() {
             FlowEnds {
                 service: self.peer.outgoing,
-                target: self.peer_id,
+                target: self.seen.peer,
                 carrier,
                 protocol,
                 client: local,
@@ -113,11 +137,9 @@ impl Sighting<'_> {
 
     fn open(&self, counters: &Counters) -> Flow {
         let ends = self.ends();
-        let mut listed = counters.flows.open(ends, None, Box::new(|| None)).with_peer(self.peer_id);
+        let connection_of = (ends.protocol == TCP).then(|| counters.service(ends.service));
+        let mut listed = counters.flows.open(ends, connection_of, Box::new(|| None)).with_peer(self.seen.peer);
         listed.ends(IDLE);
-        if ends.protocol == TCP {
-            listed.explain(Doubt::Older.describe());
-        }
         let (service, has_local_client) = (ends.service, self.has_local_client());
         Flow {
             listed,
@@ -126,50 +148,54 @@ impl Sighting<'_> {
             has_local_client,
             idle_seconds: 0,
             has_finished: [false; 2],
+            way: None,
         }
     }
 
     fn count_unlisted(&self, counters: &Counters) -> Placed {
-        let (ends, to_target) = (self.ends(), !self.is_response);
-        count_packet(&counters.service(ends.service), to_target, self.bytes);
+        let ends = self.ends();
+        let to_target = self.seen.is_leaving == self.has_local_client();
+        let service = counters.service(ends.service);
+        service.meter.count(to_target, self.seen.bytes as u64);
+        service.tunnel_packets.fetch_add(1, Relaxed);
 
         let mut bytes = [0; 2];
-        bytes[usize::from(!to_target)] = self.bytes as u64;
-        counters.flows.account(Account::of(self.peer_id, ends.client.ip(), ends.destination.ip()), bytes);
+        bytes[usize::from(!to_target)] = self.seen.bytes as u64;
+        counters.flows.account(Account::of(self.seen.peer, ends.client.ip(), ends.destination.ip()), bytes);
         Placed { service: ends.service, to_target }
     }
 }
 
-fn count_packet(service: &ServiceCounters, to_target: bool, bytes: usize) {
-    service.meter.count(to_target, bytes as u64);
-    service.tunnel_packets.fetch_add(1, Relaxed);
-}
-
 impl Flows {
-    pub(crate) fn count(&mut self, counters: &Counters, packet: &Sighting<'_>) -> Placed {
+    pub(crate) fn count(&mut self, counters: &Counters, sighting: &Sighting<'_>) -> Placed {
+        let Seen { key, is_leaving, bytes, flags, way, .. } = *sighting.seen;
+        // An earlier connection may have had the same ports.
+        if flags & (SYN | ACK) == SYN && self.0.get(&key).is_some_and(Flow::is_closed) {
+            self.0.remove(&key);
+        }
         let is_full = self.0.len() >= FLOWS_MAX;
-        let flow = match self.0.entry(packet.key) {
-            // An earlier connection may have had the same ports.
-            Entry::Occupied(earlier) if packet.is_undecided => {
-                earlier.remove();
-                return packet.count_unlisted(counters);
-            }
+        let flow = match self.0.entry(key) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(_) if packet.is_undecided || is_full => return packet.count_unlisted(counters),
-            Entry::Vacant(place) => place.insert(packet.open(counters)),
+            Entry::Vacant(_) if is_full => return sighting.count_unlisted(counters),
+            Entry::Vacant(place) => place.insert(sighting.open(counters)),
         };
-        if let Some(doubt) = packet.doubt {
-            flow.listed.explain(doubt.describe());
-        }
-        if let Some(kind) = packet.kind {
-            flow.follow_segment(kind, packet.is_leaving);
-        }
+        way.into_iter().for_each(|way| flow.follow_way(way));
+        flow.follow_segment(flags, is_leaving);
 
-        let to_target = packet.is_leaving == flow.has_local_client;
+        let to_target = is_leaving == flow.has_local_client;
         flow.idle_seconds = 0;
-        flow.listed.count(to_target, packet.bytes);
-        count_packet(&flow.counters, to_target, packet.bytes);
+        // A listed connection counts in its service by itself.
+        flow.listed.count(to_target, bytes);
+        if key.protocol != TCP {
+            flow.counters.meter.count(to_target, bytes as u64);
+        }
+        flow.counters.tunnel_packets.fetch_add(1, Relaxed);
         Placed { service: flow.service, to_target }
+    }
+
+    /// Returns the place of a listed flow's leaving packets.
+    pub(crate) fn placement(&self, key: &FlowKey) -> Option<Placed> {
+        self.0.get(key).map(|flow| Placed { service: flow.service, to_target: flow.has_local_client })
     }
 
     /// Ends the flows that have been idle for too long, or have lost their service. Call this once per second.

@@ -1,30 +1,34 @@
 //! Carries the traffic between inline servers (docs/internals/inline.md).
 //!
 //! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` decides
-//! which addresses are taken, `packets` moves the packets, `flows` lists and counts them, `short_cut` hands TCP connections to
-//! the proxy, and `departures` ends those whose other end has gone.
+//! which addresses are taken, `packets` moves the packets, and `flows` lists and counts them. `connections` follows the TCP
+//! connections, `segments` shows them their packets, and `bursts` drives those that get early ACKs.
 
+mod bursts;
+mod connections;
 mod control;
-mod departures;
 mod flows;
 mod packets;
-mod short_cut;
+mod segments;
 
 use crate::{
     lifecycle::Phase,
-    platform::OpenedWire,
-    proxy::{ShortCuts, Source},
-    session::{Batch, Sessions},
+    proxy::Source,
+    session::{Batch, KcpStream, Sessions},
     snapshots,
 };
-use arctic_core::model::{Finding, PeerId, Rng, Way, lock};
+use arctic_core::{
+    model::{Finding, PeerId, Rng, Way, lock},
+    wire::{inline::Pin, ip::TcpEnds},
+};
 use arctic_host::{
     env::EngineSetup,
     inline::{InlineStatus, WIRE_CHECK, Wire, WirePlan},
 };
-use arctic_transport::datagrams::Received;
+use arctic_transport::{datagrams::Received, inline::early_acks::Connection};
+pub(crate) use connections::Ending;
+use connections::{Connections, Followed, Route};
 use control::Control;
-use departures::Departures;
 use packets::Packets;
 use std::{
     collections::BTreeSet,
@@ -35,6 +39,7 @@ use tokio::{
     sync::{Notify, mpsc, watch},
     time::sleep,
 };
+use tokio_util::sync::CancellationToken;
 
 /// How often the kernel's state is compared with the plan. A change of the nftables table is repaired at once.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,10 +47,12 @@ const OPEN_RETRY: Duration = Duration::from_secs(5);
 /// How long the old process of a reload waits for the new one to take over the wire, and how often it looks.
 const SUCCESSOR_WITHIN: Duration = Duration::from_secs(10);
 const SUCCESSOR_POLL: Duration = Duration::from_millis(200);
+const DRAIN_POLL: Duration = Duration::from_millis(20);
+/// The longest time that a stop waits for the bursts that the peers have begun before they knew of it.
+const GOODBYE_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Inline {
     source: Arc<Source>,
-    short_cuts: Arc<ShortCuts>,
     status: watch::Sender<InlineStatus>,
     own_ports: BTreeSet<(u8, u16)>,
     running: Mutex<Option<Arc<Running>>>,
@@ -54,11 +61,15 @@ pub(crate) struct Inline {
 /// The state while this host is an inline server.
 struct Running {
     source: Arc<Source>,
-    short_cuts: Arc<ShortCuts>,
     status: watch::Sender<InlineStatus>,
     wire: Arc<dyn Wire>,
-    /// `None` in the simulator, which has no TCP proxy.
-    splicer: Option<short_cut::Splicer>,
+    connections: Connections,
+    /// What the segments that set a pin prove themselves with.
+    secret: [u8; 8],
+    /// The connections whose held bytes an earlier process has lost, until their peer is known.
+    lost: Mutex<BTreeSet<TcpEnds>>,
+    /// Ends the tasks of the connections.
+    ended: CancellationToken,
     control: Mutex<Control>,
     /// Wakes `control`, because a report or a capture probe may have changed what is taken.
     news: Notify,
@@ -67,21 +78,10 @@ struct Running {
 
 impl Inline {
     /// Starts a task that waits until this host is an inline server. `is_reload` says whether an older process hands over.
-    pub(crate) fn start(
-        config: &EngineSetup,
-        source: Arc<Source>,
-        short_cuts: Arc<ShortCuts>,
-        rng: Rng,
-        is_reload: bool,
-    ) -> Arc<Self> {
+    pub(crate) fn start(config: &EngineSetup, source: Arc<Source>, rng: Rng, is_reload: bool) -> Arc<Self> {
         let own_ports = control::own_ports(config);
-        let inline = Arc::new(Self {
-            source,
-            short_cuts,
-            status: config.inline_status.clone(),
-            own_ports,
-            running: Mutex::default(),
-        });
+        let inline =
+            Arc::new(Self { source, status: config.inline_status.clone(), own_ports, running: Mutex::default() });
         inline.source.lifecycle.spawn_service(inline.clone().serve(rng, is_reload));
         inline
     }
@@ -96,6 +96,31 @@ impl Inline {
     pub(crate) fn receive_plain(&self, way: Way, datagram: &[u8]) {
         let running = lock(&self.running).clone();
         running.inspect(|running| running.answer_challenge(way, datagram));
+    }
+
+    /// Takes the stream of a peer's burst. `early` is what has followed its header.
+    pub(crate) fn accept_burst(&self, stream: KcpStream, peer: PeerId, early: Vec<u8>) {
+        if let Some(running) = lock(&self.running).clone() {
+            self.source.lifecycle.spawn_background(running.accept_burst(stream, peer, early));
+        }
+    }
+
+    /// Ends the early ACKs, and waits until the acknowledged bytes have been delivered, or given up within the limits of a stop.
+    pub(crate) async fn drain(&self, ending: Ending) {
+        let Some(running) = lock(&self.running).clone() else { return };
+        let earlier = lock(&running.connections.policy).ending.replace(ending);
+        if ending == Ending::Stop && earlier != Some(ending) {
+            let peers = Vec::from_iter(self.source.forwarding.borrow().inline.peers.keys().copied());
+            let round_trips =
+                peers.into_iter().filter_map(|peer| running.sessions().health(peer)).map(|udp| udp.round_trip);
+            sleep(round_trips.max().map_or(Duration::ZERO, |longest| (2 * longest + DRAIN_POLL).min(GOODBYE_MAX)))
+                .await;
+        }
+
+        let is_awaited = |followed: &Arc<Followed>| ending == Ending::Stop || lock(&followed.state).pin == Pin::Held;
+        while !running.ended.is_cancelled() && running.connections.busy().iter().any(is_awaited) {
+            sleep(DRAIN_POLL).await;
+        }
     }
 
     async fn serve(self: Arc<Self>, mut rng: Rng, mut is_reload: bool) {
@@ -127,15 +152,17 @@ impl Inline {
     }
 
     /// Runs until the host is no inline server any more, or the engine retires.
-    async fn run(&self, OpenedWire { wire, linux }: OpenedWire, rng: Rng, is_reload: bool) {
-        let Source { lifecycle, forwarding, .. } = &*self.source;
+    async fn run(&self, wire: Arc<dyn Wire>, mut rng: Rng, is_reload: bool) {
+        let lifecycle = &self.source.lifecycle;
         // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
         let running = Arc::new(Running {
             source: self.source.clone(),
-            short_cuts: self.short_cuts.clone(),
             status: self.status.clone(),
-            splicer: linux.map(short_cut::Splicer::new),
+            connections: Connections::new(self.source.sessions.budget.clone()),
+            secret: rng.bytes(),
+            lost: Mutex::new(wire.held()),
+            ended: CancellationToken::new(),
             control: Mutex::new(Control::new(rng, self.own_ports.clone(), is_reload.then(|| wire.inherited()))),
             news: Notify::new(),
             packets: Mutex::new(Packets::new(admit)),
@@ -143,27 +170,24 @@ impl Inline {
         });
         *lock(&self.running) = Some(running.clone());
 
-        if running.splicer.is_some() {
-            let departures = Departures { source: self.source.clone(), short_cuts: self.short_cuts.clone() };
-            lifecycle.spawn_background(departures.watch());
-        }
-
         let (plans, planned) = watch::channel(None);
         let serving = async {
             let working = async {
                 tokio::select! {
                     biased;
-                    () = snapshots::until(forwarding, |f| f.inline.own.is_none()) => running.say_goodbye(),
-                    never = running.control(&plans) => match never {},
+                    () = running.control(&plans) => {}
                     never = running.carry(admitted) => match never {},
                 }
             };
             lifecycle.run_until(Phase::is_retired, working).await;
+            running.ended.cancel();
             drop(plans);
         };
         // The kernel's state is not touched again until the last change has been completed.
         tokio::join!(serving, running.keep_applied(planned));
         *lock(&self.running) = None;
+        // The connections must not keep their streams.
+        running.connections.busy().iter().for_each(|followed| lock(&followed.state).incoming = None);
 
         let phase = lifecycle.phase();
         if phase.is_retired() && !phase.is_stopping() {
@@ -178,6 +202,22 @@ impl Inline {
 impl Running {
     fn sessions(&self) -> &Arc<Sessions> {
         &self.source.sessions
+    }
+
+    /// Begins to reset the connections whose peer is known, and returns the others.
+    fn reset_lost(self: &Arc<Self>, mut lost: BTreeSet<TcpEnds>) -> BTreeSet<TcpEnds> {
+        lost.retain(|&ends| {
+            let routed = lock(&self.packets).route_leaving(ends.local.ip(), ends.remote.ip());
+            let Some((peer, offered)) = routed.filter(|_| self.status.borrow().faults.is_some()) else { return true };
+
+            let now = self.sessions().now();
+            let Some(followed) = self.connections.add(now, Route { peer, ends, offered }, Connection::lost(now)) else { return true };
+            let TcpEnds { local, remote } = ends;
+            tracing::warn!(%local, %remote, "resetting both ends of a connection whose undelivered data an earlier agent has lost");
+            self.wake(&followed, &mut lock(&followed.state));
+            false
+        });
+        lost
     }
 
     async fn keep_applied(&self, mut planned: watch::Receiver<Option<WirePlan>>) {
@@ -200,13 +240,12 @@ impl Running {
         self.sessions().platform.blocking(move || wire.remove()).await;
     }
 
-    /// Cleans up after a reload whose new process has not taken over the wire, once the last proxied connection has ended. The
-    /// lease has stopped the capture long before.
+    /// Cleans up after a reload whose new process has not taken over the wire. The lease has stopped the capture long before.
     async fn outlast_reload(self: Arc<Self>) {
         self.source.lifecycle.reached(Phase::is_draining).await;
         let deadline = tokio::time::Instant::now() + SUCCESSOR_WITHIN;
         while !self.wire.has_successor() {
-            if tokio::time::Instant::now() >= deadline && !self.short_cuts.has_proxied() {
+            if tokio::time::Instant::now() >= deadline {
                 return self.remove().await;
             }
             sleep(SUCCESSOR_POLL).await;

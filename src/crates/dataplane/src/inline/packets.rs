@@ -2,33 +2,31 @@
 
 use super::{
     Running,
-    flows::{FlowKey, Flows, Placed, Sighting},
-    short_cut::Segment,
+    connections::Route,
+    flows::{FlowKey, Flows, Placed, Seen, Sighting, TcpWay},
 };
 use crate::{
-    proxy::short_cuts::Next,
-    session::{Batch, Unflushed},
+    output::{Output, with_output},
+    proxy::Source,
+    session::{Batch, Treatment},
     shaper::FlowId,
     stats::Refusal,
     tunnel::treatment_of,
 };
 use arctic_core::{
-    model::{CollectMap, Doubt, Mono, PeerId, lock},
-    routing::Forwarding,
+    model::{CollectMap, PeerId, TrafficClass, lock},
+    routing::{Forwarding, InlineHost},
     wire::{
-        inline::{CAPTURE_PROBE, Report, Tag},
-        ip::UDP,
+        inline::{CAPTURE_PROBE, Notice, Report, Tag},
+        ip::{TCP, TcpEnds, UDP},
     },
 };
 use arctic_transport::{
     datagrams::Received,
-    inline::{
-        nat::translate,
-        segment::{Kind, kind_of},
-    },
+    inline::nat::translate,
     iptun::{
         TunnelRefusal,
-        offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments, vouch_for_checksums},
+        offload::{FRAME_MAX_BYTES, GsoSegments, vouch_for_checksums},
         packet::{End, Header, Role},
     },
 };
@@ -44,19 +42,23 @@ use std::{
 };
 use tokio::{sync::mpsc, task::yield_now};
 
-/// The number of packets that are read before they are sent. The last GSO frame may exceed it.
+/// The number of frames or packets that are handled before they are sent. The last GSO frame may exceed it.
 const BATCH_PACKETS: usize = 64;
 /// The largest datagram of a session, which holds a packet and its tag.
 const DATAGRAM_MAX_BYTES: usize = 65_535;
 const UDP_HEADER_BYTES: usize = 8;
 
+const TCP_FLAGS_OFFSET: usize = 13;
+
 thread_local! {
-    /// The frames that this thread is about to write to the wire. Peers write in parallel.
-    static GRO_BATCH: RefCell<GroBatch> = RefCell::default();
+    /// The packet that this thread is cutting from a frame, with room for its tag.
+    static PACKET: RefCell<Vec<u8>> = RefCell::new(vec![0; DATAGRAM_MAX_BYTES + 1]);
 }
 
 pub(super) struct Packets {
     forwarding: Arc<Forwarding>,
+    /// This host's addresses, which the last bursts still need after it has ceased to be an inline server.
+    own: InlineHost,
     owners: BTreeMap<IpAddr, PeerId>,
     /// The remote addresses that their peers have proven.
     credible: BTreeSet<IpAddr>,
@@ -65,17 +67,32 @@ pub(super) struct Packets {
     admit: mpsc::UnboundedSender<QueuedPacket>,
 }
 
-/// A packet between this host and a peer. It has this host's offered address, and is followed by a byte for its tag.
-pub(super) struct Packet<'a> {
-    pub bytes: &'a mut [u8],
-    pub header: Header,
-    pub peer: PeerId,
-    pub is_leaving: bool,
-    /// This host's address on its interface.
-    pub local: IpAddr,
+/// What is known about a frame that leaves this host.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Leaving {
+    /// The route of its TCP connection, if that is followed.
+    pub route: Option<Route>,
+    pub tag: Tag,
+    pub way: Option<TcpWay>,
 }
 
-/// A packet that waits for a bandwidth limit, or for the test of a stand-in.
+impl Default for Leaving {
+    fn default() -> Self {
+        Self { route: None, tag: Tag::Plain, way: None }
+    }
+}
+
+/// A packet between this host and a peer. It has this host's offered address, and is followed by a byte for its tag.
+struct Packet<'a> {
+    bytes: &'a mut [u8],
+    header: Header,
+    peer: PeerId,
+    is_leaving: bool,
+    /// This host's address on its interface.
+    local: IpAddr,
+}
+
+/// A packet that waits for a bandwidth limit.
 pub(super) struct HeldPacket {
     bytes: Vec<u8>,
     header: Header,
@@ -86,21 +103,13 @@ pub(super) struct HeldPacket {
 
 pub(super) type QueuedPacket = (HeldPacket, Placed);
 
-/// Where the packets of one batch go.
-pub(super) struct Output<'a> {
-    now: Mono,
-    frames: &'a mut GroBatch,
-    joins: bool,
-    unflushed: Unflushed,
-}
-
 impl Packet<'_> {
-    pub(crate) fn hold(&self) -> HeldPacket {
+    fn hold(&self) -> HeldPacket {
         let Self { header, peer, is_leaving, local, .. } = *self;
         HeldPacket { bytes: self.bytes.to_vec(), header, peer, is_leaving, local }
     }
 
-    pub(crate) fn key(&self) -> FlowKey {
+    fn seen(&self, way: Option<TcpWay>) -> Seen {
         let Header { source, dest, protocol, len, .. } = self.header;
         let (from, to) = match self.header.role(&self.bytes[..len]) {
             Ok(Some(Role::Data { from, to })) => (from, to),
@@ -108,12 +117,20 @@ impl Packet<'_> {
         };
         let (source, dest) = (SocketAddr::new(source, from), SocketAddr::new(dest, to));
         let (local, remote) = if self.is_leaving { (source, dest) } else { (dest, source) };
-        FlowKey { protocol, local, remote }
+        let flags = way.and(self.bytes.get(self.header.transport + TCP_FLAGS_OFFSET)).copied().unwrap_or(0);
+        Seen {
+            key: FlowKey { protocol, local, remote },
+            peer: self.peer,
+            is_leaving: self.is_leaving,
+            bytes: len,
+            flags,
+            way,
+        }
     }
 }
 
 impl HeldPacket {
-    pub(crate) fn packet(&mut self) -> Packet<'_> {
+    fn packet(&mut self) -> Packet<'_> {
         let Self { header, peer, is_leaving, local, .. } = *self;
         Packet { bytes: &mut self.bytes, header, peer, is_leaving, local }
     }
@@ -121,39 +138,57 @@ impl HeldPacket {
 
 impl Packets {
     pub(crate) fn new(admit: mpsc::UnboundedSender<QueuedPacket>) -> Self {
-        let (forwarding, owners, credible, flows) = Default::default();
-        Self { forwarding, owners, credible, flows, admit }
+        let (forwarding, own, owners, credible, flows) = Default::default();
+        Self { forwarding, own, owners, credible, flows, admit }
     }
 
-    pub(crate) fn follow(&mut self, forwarding: Arc<Forwarding>, credible: BTreeSet<IpAddr>) {
+    pub(crate) fn follow(&mut self, forwarding: Arc<Forwarding>, own: &InlineHost, credible: BTreeSet<IpAddr>) {
         self.credible = credible;
         if !Arc::ptr_eq(&self.forwarding, &forwarding) {
             let peers = forwarding.inline.peers.iter();
             self.owners =
                 peers.flat_map(|(id, peer)| peer.addresses.iter().map(|address| (*address, *id))).collect_map();
+            self.own.clone_from(own);
             self.forwarding = forwarding;
         }
     }
 
     /// Returns the peer of a captured packet, and the address under which that peer knows its sender.
-    fn route_leaving(&self, header: &Header) -> Option<(PeerId, IpAddr)> {
-        Some((*self.owners.get(&header.dest)?, self.forwarding.inline.own.as_ref()?.with_local(header.source)?.offered))
+    pub(super) fn route_leaving(&self, source: IpAddr, dest: IpAddr) -> Option<(PeerId, IpAddr)> {
+        let peer = *self.owners.get(&dest)?;
+        let own = self.own.with_local(source)?;
+        Some((peer, own.offered))
     }
 
-    /// Returns this host's address for a peer's packet, if the packet goes from a proven address of that peer to an offered one.
-    fn route_arriving(&self, peer: PeerId, header: &Header) -> Result<IpAddr, TunnelRefusal> {
-        if self.owners.get(&header.source) != Some(&peer) || !self.credible.contains(&header.source) {
-            return Err(TunnelRefusal::ForbiddenSource);
-        }
-        let own = self.forwarding.inline.own.as_ref().and_then(|own| own.with_offered(header.dest));
-        own.map(|own| own.local).ok_or(TunnelRefusal::ForbiddenDestination)
+    /// Returns whether a peer has proven an address, and may therefore send from it.
+    pub(super) fn is_credible(&self, peer: PeerId, source: IpAddr) -> bool {
+        self.owners.get(&source) == Some(&peer) && self.credible.contains(&source)
+    }
+
+    /// Returns the address on the interface that stands for an offered one.
+    pub(super) fn local_address(&self, offered: IpAddr) -> Result<IpAddr, TunnelRefusal> {
+        self.own.with_offered(offered).map(|own| own.local).ok_or(TunnelRefusal::ForbiddenDestination)
+    }
+
+    /// Counts traffic in its flow. Returns `None` if its peer is no inline server any more, as while a last burst drains.
+    pub(super) fn count(&mut self, source: &Source, seen: &Seen) -> Option<Placed> {
+        let peer = self.forwarding.inline.peers.get(&seen.peer)?;
+        Some(self.flows.count(&source.counters, &Sighting { seen, local_id: source.local, peer }))
+    }
+
+    /// Returns the place of a connection's leaving segments. One that is not listed counts as begun by this host.
+    pub(super) fn placement(&self, route: &Route) -> Option<Placed> {
+        let TcpEnds { local, remote } = route.offered_ends();
+        let unlisted =
+            || Some(Placed { service: self.forwarding.inline.peers.get(&route.peer)?.outgoing, to_target: true });
+        self.flows.placement(&FlowKey { protocol: TCP, local, remote }).or_else(unlisted)
     }
 }
 
 impl Running {
     /// Reads the wire, and sends the packets that the bandwidth limits release.
     pub(super) async fn carry(self: &Arc<Self>, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) -> Infallible {
-        let (mut frame, mut packet) = (vec![0; FRAME_MAX_BYTES], vec![0; DATAGRAM_MAX_BYTES + 1]);
+        let mut frame = vec![0; FRAME_MAX_BYTES];
         loop {
             tokio::select! {
                 biased;
@@ -161,85 +196,100 @@ impl Running {
                     let waiting = iter::once(first).chain(iter::from_fn(|| admitted.try_recv().ok()));
                     let forwarding = self.source.forwarding.borrow().clone();
                     for (mut held, placed) in waiting.take(BATCH_PACKETS) {
-                        self.hand_on(out, &forwarding, held.packet(), placed);
+                        self.hand_on(out, &forwarding, held.packet(), Some(placed));
                     }
                 }),
-                () = poll_fn(|cx| self.poll_batch(cx, &mut frame, &mut packet)) => {}
+                () = poll_fn(|cx| self.poll_batch(cx, &mut frame)) => {}
             }
             yield_now().await;
         }
     }
 
     /// Handles the captured packets. It is ready if it has handled a whole batch, so that there may be more.
-    fn poll_batch(self: &Arc<Self>, cx: &mut Context<'_>, frame: &mut [u8], packet: &mut [u8]) -> Poll<()> {
+    fn poll_batch(self: &Arc<Self>, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<()> {
         self.with_output(|out| {
+            let mut deferred = vec![];
             let mut count = 0;
-            while count < BATCH_PACKETS {
-                let frame_bytes = std::task::ready!(self.wire.poll_read(cx, frame));
-                count += 1;
-                let Ok(mut segments) = GsoSegments::of(&mut frame[..frame_bytes]) else {
-                    self.refuse(TunnelRefusal::Malformed);
-                    continue;
-                };
-                while let Some(length) = segments.next_into(packet) {
-                    count += 1;
-                    self.take_from_wire(out, packet, length);
-                }
-                count -= 1;
+            while count < BATCH_PACKETS
+                && let Poll::Ready(length) = self.wire.poll_read(cx, frame)
+            {
+                let frame = &mut frame[..length];
+                let leaving = self.follow_leaving(out, frame, &mut deferred);
+                count += leaving.map_or(0, |leaving| self.send_frame(out, frame, leaving)).max(1);
             }
-            Poll::Ready(())
+            self.send_deferred(out, &mut deferred);
+            if count < BATCH_PACKETS { Poll::Pending } else { Poll::Ready(()) }
         })
     }
 
     /// Runs `work`, and then writes and sends the packets that it has let pass.
     pub(super) fn with_output<T>(&self, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
-        let (result, mut unflushed) = GRO_BATCH.with_borrow_mut(|frames| {
-            let (now, joins) = (self.sessions().now(), self.wire.joins_datagrams());
-            let mut out = Output { now, frames, joins, unflushed: Unflushed::default() };
-            let result = work(&mut out);
-
-            vouch_for_checksums(out.frames);
-            out.frames.drain(|frame| {
-                if let Err(e) = self.wire.write(frame) {
+        with_output(self.sessions(), self.wire.joins_datagrams(), |out| {
+            let result = work(out);
+            vouch_for_checksums(out.gro_batch);
+            out.gro_batch.drain(|frame| {
+                if let Err(e) = self.wire.write(frame, &[]) {
                     tracing::debug!("cannot make a frame of {} bytes arrive on its interface: {e}", frame.len());
                 }
             });
-            (result, out.unflushed)
-        });
-        self.sessions().flush(&mut unflushed);
-        result
+            result
+        })
     }
 
-    /// Handles the packet in the first `length` bytes of `buffer`.
-    fn take_from_wire(self: &Arc<Self>, out: &mut Output<'_>, buffer: &mut [u8], length: usize) {
+    /// Sends the packets of a frame, and returns their number.
+    pub(super) fn send_frame(&self, out: &mut Output<'_>, frame: &mut [u8], leaving: Leaving) -> usize {
+        let Ok(mut packets) = GsoSegments::of(frame) else {
+            self.refuse(TunnelRefusal::Malformed);
+            return 0;
+        };
+        PACKET.with_borrow_mut(|buffer| {
+            let mut count = 0;
+            while let Some(length) = packets.next_into(buffer) {
+                self.send_packet(out, buffer, length, leaving);
+                count += 1;
+            }
+            count
+        })
+    }
+
+    /// Sends the packet in the first `length` bytes of `buffer`.
+    fn send_packet(&self, out: &mut Output<'_>, buffer: &mut [u8], length: usize, leaving: Leaving) {
         let mut header = match Header::parse(&buffer[..length]) {
             Ok(header) if header.len < DATAGRAM_MAX_BYTES => header,
             Ok(_) => return self.refuse(TunnelRefusal::TooBig),
             Err(reason) => return self.refuse(reason),
         };
-        // The kernel may still capture a few packets for an address that has just been withdrawn.
-        let routed = lock(&self.packets).route_leaving(&header);
         let payload = buffer.get(header.transport + UDP_HEADER_BYTES..header.len);
         if header.protocol == UDP && payload == Some(&CAPTURE_PROBE) {
             let peer = lock(&self.packets).owners.get(&header.dest).copied();
             return peer.into_iter().for_each(|peer| self.handle_capture_probe(peer, header.dest));
         }
-        let Some((peer, offered)) = routed else { return };
 
+        // The kernel may still capture a few packets for an address that has just been withdrawn.
+        let routed = lock(&self.packets).route_leaving(header.source, header.dest);
+        let Some((peer, offered)) = leaving.route.map(|route| (route.peer, route.offered)).or(routed) else { return };
         let local = header.source;
         translate(&mut buffer[..header.len], &mut header, End::Source, offered);
-        self.take(out, Packet { bytes: &mut buffer[..=header.len], header, peer, is_leaving: true, local });
+        buffer[header.len] = leaving.tag.encode();
+        self.pass(
+            out,
+            Packet { bytes: &mut buffer[..=header.len], header, peer, is_leaving: true, local },
+            leaving.way,
+        );
     }
 
     pub(super) fn deliver(self: &Arc<Self>, peer: PeerId, batch: &mut Batch<Received>) {
         self.with_output(|out| {
             batch.retain(|received, bytes| {
-                match received.header {
-                    Some(header) if bytes.len() == header.len + 1 => {
-                        self.take_from_peer(out, peer, bytes, header, received.is_repaired);
-                    }
-                    None if Report::is_one(bytes) => self.handle_report(peer, bytes),
-                    _ => return true,
+                if let Some(header) = received.header {
+                    let Some(tag) = Tag::of(bytes, header.len) else { return true };
+                    self.take_from_peer(out, peer, (bytes, header, tag), received.is_repaired);
+                } else if Report::is_one(bytes) {
+                    self.handle_report(peer, bytes);
+                } else if let Some((notice, ends)) = Notice::decode(bytes) {
+                    self.handle_notice(out, peer, notice, ends);
+                } else {
+                    return true;
                 }
                 false
             });
@@ -250,65 +300,40 @@ impl Running {
         self: &Arc<Self>,
         out: &mut Output<'_>,
         peer: PeerId,
-        bytes: &mut [u8],
-        header: Header,
+        (bytes, header, tag): (&mut [u8], Header, Tag),
         is_repaired: bool,
     ) {
-        let routed = lock(&self.packets).route_arriving(peer, &header);
-        let local = match routed {
-            Ok(local) => local,
+        let (local, way) = match self.follow_arriving(out, peer, (bytes, &header, tag)) {
+            Ok(Some(passing)) => passing,
+            Ok(None) => return,
             // This is normal for a moment after an address has changed, so it is no reason for a warning.
             Err(reason) => {
                 let detail = format_args!("inline packet from {} to {}", header.source, header.dest);
                 return self.source.counters.refuse_quietly(Refusal::Tunnel(reason), detail);
             }
         };
-        let placed = self.take(out, Packet { bytes, header, peer, is_leaving: false, local });
+        let placed = self.pass(out, Packet { bytes, header, peer, is_leaving: false, local }, way);
         if let Some(Placed { service, .. }) = placed.filter(|_| is_repaired) {
             self.source.counters.service(service).tunnel_repaired.fetch_add(1, Relaxed);
         }
     }
 
-    fn take(self: &Arc<Self>, out: &mut Output<'_>, packet: Packet<'_>) -> Option<Placed> {
-        let Some(kind) = kind_of(packet.bytes, &packet.header) else { return self.pass(out, packet, Next::Pass(None)) };
-        let next = self.judge_segment(Segment { packet: &packet, kind });
-        self.pass(out, packet, next)
-    }
-
-    /// Tags and counts a packet that travels as one, and hands it on as its bandwidth limit allows.
-    pub(super) fn pass(&self, out: &mut Output<'_>, packet: Packet<'_>, next: Next) -> Option<Placed> {
-        let (tag, doubt) = match next {
-            Next::Pass(doubt) => (doubt.map_or(Tag::Plain, Tag::Packets), doubt),
-            Next::Offer => (Tag::ShortCut, None),
-            Next::Test(_) | Next::Stray | Next::Drop => return None,
-        };
-        packet.bytes[packet.header.len] = tag.encode();
-
+    /// Counts a packet that travels as one, and hands it on as its bandwidth limit allows.
+    fn pass(&self, out: &mut Output<'_>, packet: Packet<'_>, way: Option<TcpWay>) -> Option<Placed> {
         let mut packets = lock(&self.packets);
-        let Packets { forwarding, flows, admit, .. } = &mut *packets;
-        let kind = kind_of(packet.bytes, &packet.header);
-        let sighting = Sighting {
-            key: packet.key(),
-            local_id: self.source.local,
-            peer_id: packet.peer,
-            peer: forwarding.inline.peers.get(&packet.peer)?,
-            is_leaving: packet.is_leaving,
-            kind,
-            is_response: kind == Some(Kind::SynAck) || doubt == Some(Doubt::Refused),
-            bytes: packet.header.len,
-            doubt,
-            is_undecided: next == Next::Offer,
-        };
-        let placed = flows.count(&self.source.counters, &sighting);
+        let placed = packets.count(&self.source, &packet.seen(way));
 
-        // Only the source peer of a service shapes its packets. A SYN-ACK for a stand-in must not wait.
-        let service = forwarding.services.get(&placed.service)?;
-        if service.limit_mbps > 0 && service.source == self.source.local && next != Next::Offer {
-            self.wait(forwarding, admit.clone(), &packet, placed);
-        } else {
-            self.hand_on(out, forwarding, packet, placed);
+        // Only the source peer of a service shapes its packets.
+        let Packets { forwarding, admit, .. } = &*packets;
+        let is_limited = |placed: &Placed| {
+            let service = forwarding.services.get(&placed.service);
+            service.is_some_and(|service| service.limit_mbps > 0 && service.source == self.source.local)
+        };
+        match placed.filter(is_limited) {
+            Some(placed) => self.wait(forwarding, admit.clone(), &packet, placed),
+            None => self.hand_on(out, forwarding, packet, placed),
         }
-        Some(placed)
+        placed
     }
 
     fn wait(
@@ -327,17 +352,20 @@ impl Running {
         }
     }
 
-    fn hand_on(&self, out: &mut Output<'_>, forwarding: &Forwarding, packet: Packet<'_>, placed: Placed) {
+    fn hand_on(&self, out: &mut Output<'_>, forwarding: &Forwarding, packet: Packet<'_>, placed: Option<Placed>) {
         let Packet { bytes, mut header, peer, is_leaving, local } = packet;
         if !is_leaving {
             let bytes = &mut bytes[..header.len];
             translate(bytes, &mut header, End::Dest, local);
-            return out.frames.push(bytes, out.joins);
+            return out.gro_batch.push(bytes, out.joins);
         }
 
-        let treatment = treatment_of(forwarding, placed.service, placed.to_target, bytes, &header);
-        if let Err(reason) = self.sessions().queue_packet(&mut out.unflushed, out.now, peer, bytes, &header, treatment)
-        {
+        let treatment = match placed {
+            Some(placed) => treatment_of(forwarding, placed.service, placed.to_target, bytes, &header),
+            None => Treatment { flow: 0, avoids_metered: false, class: TrafficClass::Normal },
+        };
+        let queued = self.sessions().queue_packet(&mut out.unflushed, out.now, peer, bytes, &header, treatment);
+        if let Some((reason, placed)) = queued.err().zip(placed) {
             self.drop_placed(reason, peer, placed);
         }
     }

@@ -7,7 +7,6 @@ use super::{
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
     flow_span,
     return_routes::ReturnRoutes,
-    short_cuts::{Proxied, ShortCuts},
     tickets::SeenTickets,
 };
 use crate::{
@@ -38,7 +37,6 @@ use arctic_host::{
     kernel::shared_alias,
 };
 use arctic_linux::{
-    conntrack::Tuple,
     listener::UplinkListener,
     net::EngineStream,
     ports,
@@ -47,9 +45,9 @@ use arctic_linux::{
 use arctic_transport::Instance;
 use rustls::ServerConfig;
 use std::{
-    future::{pending, poll_fn},
+    future::poll_fn,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -73,6 +71,9 @@ const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
+/// The placeholder port in the header of a burst's stream.
+const BURST_PORT: u16 = 4;
+
 const UNROUTED: &str = "only the default route leads to this private address; add a kernel route, or use --fail-open";
 
 /// The local and destination address of the target peer's connection to a server, tracked to detect forwarding loops.
@@ -84,17 +85,15 @@ struct Taken {
     /// Its entry for loop detection.
     _dialled: Option<Permit<Dialled>>,
     _place: Place,
-    /// Its entry among the short cuts, if it comes from an inline server.
-    short_cut: Option<Proxied>,
 }
 
-impl Taken {
-    async fn abandoned(&self) {
-        match &self.short_cut {
-            Some(proxied) => proxied.abandoned().await,
-            None => pending().await,
-        }
-    }
+/// Takes the stream of an inline peer's burst, with the bytes that have followed its header.
+pub(crate) type Feed = Arc<dyn Fn(KcpStream, PeerId, Vec<u8>) + Send + Sync>;
+
+/// Returns the header of a stream that carries the segments of a connection between inline servers.
+pub(crate) fn burst_header(ticket: u64) -> StreamHeader {
+    let burst = SocketAddr::from((Ipv4Addr::LOCALHOST, BURST_PORT));
+    StreamHeader { source: burst, dest: burst, ticket: Some(ticket), ..StreamHeader::call() }
 }
 
 /// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
@@ -115,7 +114,6 @@ pub(crate) struct Exit {
     pub connections: Arc<Connections>,
     pub return_routes: Arc<ReturnRoutes>,
     pub firewall: Arc<Firewall>,
-    pub short_cuts: Arc<ShortCuts>,
 }
 
 /// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
@@ -150,6 +148,8 @@ enum HeaderError {
     TooSlow,
 }
 
+type HeaderRead = Result<Option<(StreamHeader, Vec<u8>)>, HeaderError>;
+
 /// A connection that waits for a stream. If the wait ends without one, even by the cancellation of its task, the source
 /// peer is told that nothing was read.
 struct Idle<'a, S: ProxyCarrier> {
@@ -166,10 +166,19 @@ impl<S: ProxyCarrier> Drop for Idle<'_, S> {
 }
 
 impl Exit {
-    /// Spawns a task to serve a stream that a peer has opened in its kcp session.
-    pub(crate) fn accept_kcp(self: &Arc<Self>, stream: KcpStream, peer: PeerId) {
+    pub(crate) fn accept_kcp(self: &Arc<Self>, mut stream: KcpStream, peer: PeerId, feed: Feed) {
         let exit = self.clone();
-        self.lifecycle.spawn_flow(async move { drop(exit.serve_stream(stream, peer, None).await) });
+        self.lifecycle.spawn_flow(async move {
+            match exit.read_header(&mut stream).await {
+                Ok(Some((header, early))) if header.ticket.is_some_and(|ticket| header == burst_header(ticket)) => {
+                    header.ticket.inspect(|ticket| stream.set_ticket(*ticket));
+                    feed(stream, peer, early);
+                }
+                // A removed peer keeps its session only for its last bursts.
+                _ if !exit.forwarding.borrow().peers.contains_key(&peer) => {}
+                read => drop(exit.serve_header(stream, peer, read).await),
+            }
+        });
     }
 
     fn enter(self: &Arc<Self>, tcp: TcpStream, from: SocketAddr) {
@@ -234,7 +243,7 @@ impl Exit {
     async fn serve_streams(&self, carrier: TlsStream, peer: PeerId, idle: Permit<PeerId>) {
         let mut next = Some((carrier, idle));
         while let Some((carrier, idle)) = next {
-            let Some(mut carrier) = self.serve_stream(carrier, peer, Some(idle)).await else { return };
+            let Some(mut carrier) = self.serve_stream(carrier, peer, idle).await else { return };
             let Some(idle) = self.admission.idle.take(peer) else { return carrier.decline_streams() };
             next = Some((carrier, idle));
         }
@@ -258,14 +267,13 @@ impl Exit {
 
     /// Serves one stream from an authenticated peer. Until the stream header has arrived, the `idle` permit counts the
     /// connection against that peer's limit on idle connections. Returns the connection if it can be reused.
-    async fn serve_stream<S: ProxyCarrier>(
-        &self,
-        mut carrier: S,
-        peer: PeerId,
-        idle: Option<Permit<PeerId>>,
-    ) -> Option<S> {
+    async fn serve_stream(&self, mut carrier: TlsStream, peer: PeerId, idle: Permit<PeerId>) -> Option<TlsStream> {
         let read = self.read_header(&mut carrier).await;
         drop(idle);
+        self.serve_header(carrier, peer, read).await
+    }
+
+    async fn serve_header<S: ProxyCarrier>(&self, carrier: S, peer: PeerId, read: HeaderRead) -> Option<S> {
         match read {
             Ok(Some((header, early))) => self.open_and_copy(carrier, peer, header, early).await,
             Ok(None) => None,
@@ -278,10 +286,7 @@ impl Exit {
 
     /// Reads a stream header, and returns it with the client's bytes that followed it. Returns `None` if the connection
     /// closed or timed out before its first byte.
-    async fn read_header<S: ProxyCarrier>(
-        &self,
-        carrier: &mut S,
-    ) -> Result<Option<(StreamHeader, Vec<u8>)>, HeaderError> {
+    async fn read_header<S: ProxyCarrier>(&self, carrier: &mut S) -> HeaderRead {
         let mut arrived = Vec::new();
         let is_kcp = carrier.as_tcp().is_none();
         let drained = async {
@@ -371,7 +376,7 @@ impl Exit {
             // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
-        let (server, taken, permission) = match opened {
+        let (server, _taken, permission) = match opened {
             Ok((server, taken, permission)) => (Arc::new(server), taken, permission),
             Err(refusal) => {
                 drop(delivery);
@@ -393,11 +398,9 @@ impl Exit {
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip()).with_peer(peer);
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
-        // The segments of a short cut pass the host's firewall themselves, and no policy applies to them.
-        let is_routed = taken.short_cut.is_none();
         let is_denied = |f: &Forwarding| {
             let checked = f.check_delivery(peer, Some(header.source.ip()), Destination::tcp(header.dest));
-            is_routed && f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
+            f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
         };
         let limiters = header.limited.then(|| self.shaper.limiters(service));
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
@@ -407,11 +410,10 @@ impl Exit {
         let socket = Arc::downgrade(&server);
         // Boxing keeps this memory out of idle connections that wait for their next stream.
         let mut copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
-        let is_asked = || is_routed && self.firewall.is_asked(&self.forwarding.borrow());
+        let is_asked = || self.firewall.is_asked(&self.forwarding.borrow());
         let supervised = self.firewall.supervise(permission, socket, is_asked, &mut copying);
         tokio::select! {
             biased;
-            () = taken.abandoned() => None,
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
                 let _span = span().entered();
                 if is_denied(&self.forwarding.borrow().clone()) {
@@ -479,9 +481,6 @@ impl Exit {
             StreamRefusal::Busy
         })?;
         let _memory = self.copier.reserve_memory(0);
-        if self.forwarding.borrow().inline.services.contains(&header.service) {
-            return self.open_short_cut(peer, header, permit);
-        }
         let forwarding = self.permitting(peer, header).await?;
         if self.host.forbids(header.dest) {
             return Err(StreamRefusal::ForbiddenDestination);
@@ -555,24 +554,7 @@ impl Exit {
         if self.host.forbids_after_nat(&server, header.dest.port()) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        Ok((server, Taken { _dialled: dialled, _place: permit, short_cut: None }, permission))
-    }
-
-    /// Completes the handshake that the client of an inline peer has begun with a server on this host.
-    fn open_short_cut(
-        &self,
-        peer: PeerId,
-        header: &StreamHeader,
-        place: Place,
-    ) -> Result<(TcpStream, Taken, Permission), StreamRefusal> {
-        let forwarding = self.forwarding.borrow().clone();
-        let own = forwarding.inline.own.as_ref().and_then(|own| own.with_offered(header.dest.ip()));
-        let dest = SocketAddr::new(own.ok_or(StreamRefusal::OutsideRoutes)?.local, header.dest.port());
-
-        let (server, proxied) = self.short_cuts.activate(peer, Tuple { source: header.source, dest })?;
-        start_small(&server).map_err(|e| refusal_of(&e))?;
-        let permission = Permission::assumed(Probe::syn(None, header.source.port(), dest, false));
-        Ok((server, Taken { _dialled: None, _place: place, short_cut: Some(proxied) }, permission))
+        Ok((server, Taken { _dialled: dialled, _place: permit }, permission))
     }
 
     /// Returns the forwarding snapshot whose service and route permit an incoming stream. If the service or route is

@@ -10,8 +10,7 @@
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
 //! only TCP connections support. `tickets` recognises a stream that arrives twice. `return_routes` finds the servers
-//! whose replies miss this host. On both peers, `admission` admits new flows, and `short_cuts`
-//! follows the connections that inline servers hand to the proxy.
+//! whose replies miss this host. On both peers, `admission` admits new flows.
 
 mod admission;
 mod attempt;
@@ -31,7 +30,6 @@ mod opening;
 mod outages;
 mod reachability;
 mod return_routes;
-pub(crate) mod short_cuts;
 mod source;
 pub(crate) mod synack;
 mod tickets;
@@ -41,13 +39,12 @@ pub(crate) use copy::Copier;
 pub(crate) use cut_off::Targets;
 pub(crate) use destinations::Destinations;
 pub(crate) use dscps::Dscps;
-pub(crate) use exit::{Admission, Exit};
+pub(crate) use exit::{Admission, Exit, Feed, burst_header};
 pub(crate) use intercept::{Intercept, ListenError};
 pub(crate) use moves::Moves;
 pub(crate) use outages::Outages;
 pub(crate) use reachability::Reachability;
 pub(crate) use return_routes::ReturnRoutes;
-pub(crate) use short_cuts::ShortCuts;
 pub(crate) use source::Source;
 pub(crate) use synack::SynAckGate;
 

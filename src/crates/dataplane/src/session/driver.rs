@@ -30,7 +30,10 @@ use std::{
     mem::{replace, take},
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -69,6 +72,9 @@ pub(crate) struct Driver {
     /// Signals that a session has been established, or that a path has changed.
     changed: Notify,
     pub(super) distrusted: Notify,
+    /// The number of [`Retained`](super::Retained) guards, and whether only they keep the session of a removed peer.
+    pub(super) retainers: AtomicUsize,
+    pub(super) is_parting: AtomicBool,
 }
 
 pub(super) struct State {
@@ -106,8 +112,8 @@ impl Driver {
             timer: Box::pin(sleep_until(start)),
             task: Waker::noop().clone(),
         });
-        let (endpoints, inbox, wake, changed, distrusted) = Default::default();
-        Self { id, key, number, endpoints, start, state, inbox, wake, changed, distrusted }
+        let (endpoints, inbox, wake, changed, distrusted, retainers, is_parting) = Default::default();
+        Self { id, key, number, endpoints, start, state, inbox, wake, changed, distrusted, retainers, is_parting }
     }
 
     pub(super) fn now(&self) -> Mono {
@@ -366,6 +372,7 @@ impl Driver {
                 self.changed.notify_waiters();
                 sessions.announce(change);
             }
+            Event::Note { .. } | Event::Relayed { .. } if self.is_parting.load(Relaxed) => {}
             Event::Note { to, note } => {
                 sessions.existing(to).inspect(|other| other.tell(|peer, now| peer.handle_note(now, self.id, note)));
             }

@@ -39,6 +39,7 @@ pub(crate) use driver::Driver;
 pub(crate) use handover::{Predecessors, greet};
 pub(crate) use inside_tcp::path_header;
 pub(crate) use other_traffic::SpeedTest;
+pub(crate) use peers::Retained;
 pub(crate) use stream::KcpStream;
 pub(crate) use subflow::{Candidates, SubflowBytes, subflow_header};
 pub(crate) use traffic::{Treatment, UdpHealth, Unflushed};
@@ -51,7 +52,7 @@ use crate::{
     stats::Counters,
     tcp::Pools,
 };
-use arctic_core::model::{CollectMap, Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
+use arctic_core::model::{CollectMap, Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way, lock};
 use arctic_host::env::{Detours, EgressWatch, EngineSetup, UsageMeter};
 use arctic_transport::{
     Instance,
@@ -191,6 +192,11 @@ impl Sessions {
 
     pub(crate) fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
         self.drivers().iter().filter_map(|driver| Some((driver.id, driver.report()?))).collect_map()
+    }
+
+    /// Returns whether an earlier process of this agent is still draining.
+    pub(crate) fn has_predecessor(&self) -> bool {
+        !lock(&self.processes).predecessors().is_empty()
     }
 
     /// Makes the session with a peer test its paths for the next second.

@@ -11,7 +11,7 @@ use arctic_transport::{noise::StaticKey, session::Peer};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, PoisonError, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Arc, PoisonError, RwLockReadGuard, RwLockWriteGuard, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::time::sleep;
@@ -34,7 +34,36 @@ impl Peers {
     }
 }
 
+/// Keeps the session with a peer after that has been removed, for the bytes that one of the two has acknowledged for the other.
+pub(crate) struct Retained {
+    sessions: Weak<Sessions>,
+    driver: Arc<Driver>,
+}
+
+impl Retained {
+    /// Returns false once the peer has a new key, and therefore another session.
+    pub(crate) fn is_current(&self) -> bool {
+        let current = self.sessions.upgrade().and_then(|sessions| sessions.existing(self.driver.id));
+        current.is_some_and(|current| Arc::ptr_eq(&current, &self.driver))
+    }
+}
+
+impl Drop for Retained {
+    fn drop(&mut self) {
+        self.driver.retainers.fetch_sub(1, Relaxed);
+        if let Some(sessions) = self.sessions.upgrade().filter(|_| self.driver.is_parting.load(Relaxed)) {
+            sessions.update_peers();
+        }
+    }
+}
+
 impl Sessions {
+    pub(crate) fn retain(self: &Arc<Self>, peer: PeerId) -> Option<Retained> {
+        let driver = self.driver(peer)?;
+        driver.retainers.fetch_add(1, Relaxed);
+        Some(Retained { sessions: Arc::downgrade(self), driver })
+    }
+
     /// Returns the driver of a trusted peer, and creates it if this module has not yet applied the snapshot that added the peer.
     pub(crate) fn driver(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Driver>> {
         self.existing(peer).or_else(|| {
@@ -113,7 +142,12 @@ impl Sessions {
         let snapshot = self.forwarding.borrow().clone();
         let Peers { by_id, by_number, .. } = &mut *peers;
         let key_of = |id| self.trusted(&snapshot, id).map(|path| path.x25519_key.0);
-        for (_, driver) in by_id.extract_if(.., |id, driver| key_of(*id) != Some(driver.key)) {
+        for (id, driver) in &*by_id {
+            driver.is_parting.store(key_of(*id).is_none(), Relaxed);
+        }
+        let stays =
+            |id, driver: &Driver| key_of(id).map_or(driver.retainers.load(Relaxed) > 0, |key| key == driver.key);
+        for (_, driver) in by_id.extract_if(.., |id, driver| !stays(*id, driver)) {
             by_number.remove(&driver.number);
             driver.distrusted.notify_one();
         }

@@ -333,8 +333,8 @@ impl OpenFlow {
         *lock(&self.entry.carrier) = carrier;
     }
 
-    pub(crate) fn explain(&self, explanation: &'static str) {
-        *lock(&self.entry.explanation) = Some(explanation);
+    pub(crate) fn explain(&self, explanation: Option<&'static str>) {
+        *lock(&self.entry.explanation) = explanation;
     }
 
     /// Sets the reason for the flow's end, which the flow table records when the flow is dropped.

@@ -22,6 +22,7 @@ use crate::{
     firewall::Firewall,
     host::Host,
     lifecycle::Phase,
+    output::{Output, with_output},
     platform::Device,
     session::{Batch, Sessions},
     shaper::Shaper,
@@ -41,14 +42,13 @@ use arctic_transport::{
     datagrams::Received,
     iptun::{
         TunnelRefusal,
-        offload::{FRAME_HEADER_BYTES, FRAME_MAX_BYTES, GroBatch, GsoSegments},
+        offload::{FRAME_HEADER_BYTES, FRAME_MAX_BYTES, GsoSegments},
         packet::Header,
     },
 };
 use bursts::Bursts;
-use packets::{Output, Packets, QueuedPacket};
+use packets::{Packets, QueuedPacket};
 use std::{
-    cell::RefCell,
     convert::Infallible,
     io, iter,
     sync::{Arc, Mutex, PoisonError, RwLock},
@@ -77,11 +77,6 @@ const BATCH_PACKETS: usize = 64;
 const PACKET_MAX_BYTES: usize = 65_535;
 const TCP_FLAGS_OFFSET: usize = 13;
 const TCP_SYN: u8 = 0x02;
-
-thread_local! {
-    /// The frames that this thread is about to write to the device. Peers write in parallel, under a read lock.
-    static GRO_BATCH: RefCell<GroBatch> = RefCell::default();
-}
 
 /// The reason why the IP tunnel is not running.
 #[derive(Debug, thiserror::Error)]
@@ -141,11 +136,8 @@ impl Tunnel {
 
     /// Runs `work`, and then writes and sends the packets that it has let pass.
     fn with_output<T>(&self, device: &Device, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
-        let (result, mut unflushed) = GRO_BATCH.with_borrow_mut(|gro_batch| {
-            let (now, joins) = (self.sessions.now(), device.joins_datagrams());
-            let mut out =
-                Output { now, gro_batch, joins, unflushed: Default::default(), fitting: None, may_be_blocked: false };
-            let result = work(&mut out);
+        with_output(&self.sessions, device.joins_datagrams(), |out| {
+            let result = work(out);
 
             // A reload of the firewall can delete Arctic's rules, and the notification of that comes too late.
             let lacks_rules = out.may_be_blocked && self.proxy.firewall.lacks_rules();
@@ -161,10 +153,8 @@ impl Tunnel {
                     tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
                 }
             });
-            (result, out.unflushed)
-        });
-        self.sessions.flush(&mut unflushed);
-        result
+            result
+        })
     }
 
     async fn serve(self: Arc<Self>, mut tracking: Tracking, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) {

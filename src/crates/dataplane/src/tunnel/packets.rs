@@ -9,7 +9,8 @@ use super::{
 use crate::{
     firewall::probe::{announcement, is_reset},
     host::Host,
-    session::{Sessions, Unflushed},
+    output::Output,
+    session::Sessions,
     shaper::{FlowId, Shaper},
     stats::{Counters, Refusal, ServiceCounters},
 };
@@ -24,7 +25,6 @@ use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
     gate::{self, Gate, Passed, Stop, tables::Tables, tcp::is_carried_as_packet},
-    offload::GroBatch,
     packet::{End, Header, fragment, too_big},
 };
 use std::{
@@ -67,19 +67,6 @@ pub(super) struct Packets {
     unaccounted: (Account, [u64; 2]),
     /// The channel by which the rate limiters return queued packets to the tunnel's task once they may be sent.
     admit: mpsc::UnboundedSender<QueuedPacket>,
-}
-
-/// Where the packets of one batch go.
-pub(super) struct Output<'a> {
-    pub now: Mono,
-    pub gro_batch: &'a mut GroBatch,
-    /// Whether the device takes several datagrams in one frame.
-    pub joins: bool,
-    pub unflushed: Unflushed,
-    /// Whether the batch has a packet from an alias whose client the host's firewall may be blocking.
-    pub may_be_blocked: bool,
-    /// The peer, IP protocol and packet size that were last found to fit the path, which saves the MTU check for further packets.
-    pub fitting: Option<((PeerId, u8), usize)>,
 }
 
 /// A packet that was queued by a bandwidth limit (dataplane.md §9).

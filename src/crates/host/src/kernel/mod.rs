@@ -10,6 +10,7 @@ mod captures;
 mod exceptions;
 mod flows;
 mod host_routing;
+pub mod inline;
 mod interface;
 mod lines;
 mod mark;

@@ -89,6 +89,19 @@ pub enum Elements {
     /// Arctic's TCP proxy to reach the destination (the SYN-ACK fast path). It is keyed by address, port and connection
     /// mark. An nftables rule adds the elements, and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
+    /// Single addresses. With a timeout, each expires unless [`Action::RenewDest`] renews it.
+    Addresses {
+        family: Family,
+        addresses: Vec<IpAddr>,
+        timeout: Duration,
+    },
+    /// Pairs of a source and a destination.
+    Pairs(Family, Vec<(IpAddr, IpAddr)>),
+    /// Connections, which only [`Action::NoteConnection`] adds. They never expire if the timeout is zero.
+    Connections {
+        family: Family,
+        timeout: Duration,
+    },
     /// A verdict map that jumps to chains of the same table. No two entries match the same packet.
     Jumps {
         key: Key,
@@ -231,6 +244,7 @@ impl Rule {
         let read = self.matches.iter().filter_map(|condition| match condition {
             Match::SourceIn(_, set) | Match::DestIn(_, set) | Match::EnteredByAnyOf(set) => Some(set.as_str()),
             Match::FlowIn(_, set) | Match::FlowNotIn(_, set) => Some(set.as_str()),
+            Match::EndsIn(_, set) | Match::ConnectionIn { set, .. } => Some(set.as_str()),
             Match::DestNotForwarded | Match::DestForwarded => Some(sets::NOT_FORWARDED),
             Match::IcmpError | Match::NoIcmpError => Some(sets::ICMP_ERRORS),
             Match::Captured { .. } | Match::NotCaptured { .. } => Some(sets::MARKS),
@@ -242,7 +256,8 @@ impl Rule {
         });
         let of_actions = self.actions().iter().filter_map(|action| match action {
             Action::JumpBy { map, .. } => Some(map.as_str()),
-            Action::NoteFlow(_, set) => Some(set.as_str()),
+            Action::NoteFlow(_, set) | Action::RenewDest(_, set) => Some(set.as_str()),
+            Action::NoteConnection(_, set) | Action::ForgetConnection(_, set) => Some(set.as_str()),
             Action::RenewLiveness => Some(sets::LIVENESS),
             Action::NoteJudged(family) => Some(sets::judged(*family)),
             Action::Vouch(family) => Some(sets::vouched(*family)),
@@ -264,10 +279,6 @@ pub enum Label {
     Packets,
     /// The flow's first packet takes plain routing as far as the last rule, which sees whether the host masquerades it.
     Trial,
-    /// The segments of a connection between inline servers stay on this host, between a program and the proxy.
-    ShortCut,
-    /// A new connection has begun with the entry of one that took the short cut, which cancels that label.
-    ShortCutEnded,
     /// By plain routing, this server would masquerade the flow to the `ServerAddress` with this index.
     Masqueraded(u8),
 }
@@ -279,8 +290,6 @@ impl Label {
             Self::Carried => 96,
             Self::Packets => 97,
             Self::Trial => 99,
-            Self::ShortCut => 100,
-            Self::ShortCutEnded => 101,
             Self::Masqueraded(index) => 112 + index,
         }
     }
@@ -331,6 +340,20 @@ pub enum Match {
     /// The packet's flow is in the named set.
     FlowIn(FlowKey, String),
     FlowNotIn(FlowKey, String),
+    /// The packet's source and destination are a pair of the named set.
+    EndsIn(Family, String),
+    /// The packet's addresses and ports are in the named set, or those of a reply to it.
+    ConnectionIn {
+        family: Family,
+        set: String,
+        is_reversed: bool,
+    },
+    /// The packet has this protocol, and these bytes at an offset from the start of that protocol's header.
+    TransportBytes {
+        protocol: u8,
+        offset: u32,
+        bytes: [u8; 8],
+    },
     Dest(IpNet),
     SourcePort(u16),
     /// The user with this ID has created the packet's socket.
@@ -473,6 +496,11 @@ pub enum Action {
     NoteJudged(Family),
     /// Adds the packet's flow to the named set. If that is full, it skips the rest of the rule.
     NoteFlow(FlowKey, String),
+    /// Adds the packet's destination to the named set, or renews its element.
+    RenewDest(Family, String),
+    /// Does the same with the packet's addresses and ports.
+    NoteConnection(Family, String),
+    ForgetConnection(Family, String),
     /// Gives the packet the addresses that its flow had before NAT. The packet must then be dropped.
     RestoreAddresses(Family),
     /// Does the same with the ports, and leaves the checksum wrong.

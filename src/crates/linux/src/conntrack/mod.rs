@@ -3,7 +3,6 @@
 mod offloading;
 mod probes;
 mod reopened;
-pub(crate) mod short_cut;
 
 pub(crate) use offloading::reroute_carried;
 pub use probes::ProbedConnection;

@@ -165,7 +165,7 @@ pub(crate) fn changes_foreign_rules(message: &Message) -> bool {
 
 /// Returns whether a table is one of Arctic's, including the temporary ones.
 pub(super) fn is_own_table(name: &str) -> bool {
-    [TABLE_TCP, TABLE_TUNNEL, super::inline::TABLE, super::support::TABLE].contains(&name)
+    [TABLE_TCP, TABLE_TUNNEL, arctic_host::kernel::inline::TABLE, super::support::TABLE].contains(&name)
         || super::counters::TRACE_TABLES.contains(&name)
 }
 

@@ -56,28 +56,18 @@ impl SetShape {
         Self { key_type, key_bytes, flags, timeout_ms, ..Self::default() }
     }
 
-    /// Returns the shape of the set of recently judged connections, whose key has the address and port of each end.
-    fn of_judged(family: Family) -> Self {
+    /// Returns the shape of a set of connections, whose key has the address and port of each end.
+    fn of_connections(family: Family, timeout: Duration) -> Self {
         let (address, bytes) = address_type(family);
         let end = (address << 6) | TYPE_INET_SERVICE;
-        let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, JUDGED_FOR.as_millis() as u64);
+        let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, timeout.as_millis() as u64);
         Self { key_type: (end << 12) | end, key_bytes: 2 * (bytes + 4), flags, timeout_ms, ..Self::default() }
     }
 
-    pub(crate) fn of_addresses(family: Family) -> Self {
+    fn of_addresses(family: Family, timeout: Duration) -> Self {
         let (key_type, key_bytes) = address_type(family);
-        Self { key_type, key_bytes, ..Self::default() }
-    }
-
-    /// Returns the shape of a set of addresses that expire unless a rule renews them.
-    pub(crate) fn of_leases(family: Family, timeout: Duration) -> Self {
-        let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, timeout.as_millis() as u64);
-        Self { flags, timeout_ms, ..Self::of_addresses(family) }
-    }
-
-    pub(crate) fn of_pairs(family: Family) -> Self {
-        let (address, bytes) = address_type(family);
-        Self { key_type: (address << 6) | address, key_bytes: 2 * bytes, ..Self::default() }
+        let flags = if timeout.is_zero() { 0 } else { SET_TIMEOUT | SET_DYNAMIC };
+        Self { key_type, key_bytes, flags, timeout_ms: timeout.as_millis() as u64, ..Self::default() }
     }
 
     fn of_flows(key: FlowKey, timeout: Duration) -> Self {
@@ -108,7 +98,13 @@ impl SetShape {
                 let (key_type, bytes) = address_type(*family);
                 Self { flags: SET_INTERVAL, ..plain(key_type, bytes) }
             }
-            Elements::Judged(family) => Self::of_judged(*family),
+            Elements::Judged(family) => Self::of_connections(*family, JUDGED_FOR),
+            Elements::Connections { family, timeout } => Self::of_connections(*family, *timeout),
+            Elements::Addresses { family, timeout, .. } => Self::of_addresses(*family, *timeout),
+            Elements::Pairs(family, _) => {
+                let (address, bytes) = address_type(*family);
+                plain((address << 6) | address, 2 * bytes)
+            }
             Elements::Flows { key, timeout } => Self::of_flows(*key, *timeout),
             Elements::Clients(family) => Self::of_clients(*family),
             Elements::Vouched(family) => {
@@ -207,7 +203,12 @@ impl Element {
             Elements::Marks(marks) => keys(marks.iter().map(|mark| mark.to_ne_bytes().to_vec()).collect()),
             Elements::Interfaces(names) => keys(names.iter().map(|name| padded_name(name)).collect()),
             Elements::Networks(_, networks) => Self::of_intervals(networks),
-            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) | Elements::Flows { .. } => vec![],
+            Elements::Addresses { addresses, .. } => keys(addresses.iter().copied().map(octets).collect()),
+            Elements::Pairs(_, pairs) => {
+                keys(pairs.iter().map(|(source, dest)| [octets(*source), octets(*dest)].concat()).collect())
+            }
+            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) => vec![],
+            Elements::Flows { .. } | Elements::Connections { .. } => vec![],
             Elements::Jumps { jumps, .. } => {
                 let intervals = has_intervals(jumps);
                 jumps.iter().map(|jump| Self::of_jump(jump, intervals)).collect()

@@ -159,6 +159,12 @@ fn remove_table(batch: &mut Batch, name: &str) {
 }
 
 fn add_table(batch: &mut Batch, table: &Table) {
+    add_objects(batch, table);
+    add_contents(batch, table);
+}
+
+/// Adds a table with its empty sets and chains, unless they exist.
+fn add_objects(batch: &mut Batch, table: &Table) {
     let name = table.name;
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
     let actions = || table.chains.iter().flat_map(|chain| &chain.rules).flat_map(Rule::actions);
@@ -190,7 +196,11 @@ fn add_table(batch: &mut Batch, table: &Table) {
     for chain in &table.chains {
         batch.add(NEWCHAIN, NLM_F_CREATE, format!("chain {name} {}", chain.name), |w| write_chain(w, name, chain));
     }
-    // Map elements refer to chains and rules refer to sets, so both are added after the objects that they name.
+}
+
+/// Adds the elements and the rules, which refer to the table's chains and sets.
+fn add_contents(batch: &mut Batch, table: &Table) {
+    let name = table.name;
     for set in &table.sets {
         add_elements(batch, NEWSETELEM, NLM_F_CREATE, name, set);
     }

@@ -9,7 +9,6 @@ mod interface_counters;
 mod liveness;
 mod memory;
 mod queues;
-mod stand_in;
 mod usage;
 
 pub use buffers::Buffer;
@@ -21,7 +20,6 @@ pub use queues::{
     acknowledged_bytes, bound_arrivals, has_peer_ended, is_peer_window_full, out_of_order_memory, set_keepalive_time,
     set_unsent_max, set_window, unacknowledged_bytes, undelivered_bytes, unread_bytes, unsent_bytes,
 };
-pub use stand_in::{Received, StandIn};
 pub use usage::usage_collector;
 
 use super::{egress, link, ports, rtnl::Rtnl};

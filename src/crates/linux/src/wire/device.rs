@@ -65,7 +65,8 @@ impl Device {
             let file = tun::open_clone_device()?;
             tun::attach_device(&file, &name, kind | libc::IFF_NO_PI | libc::IFF_VNET_HDR)?;
             tun::set_persistent(&file, false)?;
-            let joins_datagrams = tun::enable_offloads(&file)?;
+            let joins_datagrams =
+                tun::enable_offloads(&file, libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN)?;
             // SAFETY: the `File` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
             Ok::<_, io::Error>((unsafe { AsyncFd::register(file) }?, joins_datagrams))
         };
@@ -146,16 +147,18 @@ impl Device {
         next_hops.insert(peer, mac);
     }
 
-    /// Writes a frame whose packet comes from `source`.
-    pub(crate) fn write(&self, frame: &[u8], source: IpAddr) -> io::Result<()> {
-        let Some(own) = self.mac else { return self.file.get_ref().write(frame).map(drop) };
+    /// Writes the two parts of a frame whose packet comes from `source`.
+    pub(crate) fn write(&self, frame: &[u8], rest: &[u8], source: IpAddr) -> io::Result<()> {
+        let Some(own) = self.mac else {
+            return self.file.get_ref().write_vectored(&[frame, rest].map(IoSlice::new)).map(drop);
+        };
         let (&(mut header), packet) =
             frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(io::ErrorKind::InvalidInput)?;
         shift_offsets(&mut header, ETHERNET_HEADER_BYTES as i16);
 
         let sender = lock(&self.next_hops).get(&source).copied().unwrap_or(own);
         let ether_type = (if source.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16).to_be_bytes();
-        let parts = [&header[..], &own.0, &sender.0, &ether_type, packet].map(IoSlice::new);
+        let parts = [&header[..], &own.0, &sender.0, &ether_type, packet, rest].map(IoSlice::new);
         self.file.get_ref().write_vectored(&parts).map(drop)
     }
 }

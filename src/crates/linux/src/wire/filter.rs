@@ -3,12 +3,12 @@
 //! The filters use classic BPF, which needs no `bpf()` call, and can match a mark where `u32` was built without that.
 
 use crate::netlink::{Message, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute, text};
-use arctic_core::wire::ip::octets;
-use arctic_host::kernel::{KernelError, MarkMask};
-use std::net::IpAddr;
+use arctic_host::kernel::{KernelError, MarkMask, inline::capture_mark};
 
 /// Nearly the last priority, so that other programs' filters see each packet first, as they would without Arctic.
 const PRIORITY: u32 = 65_097;
+/// A new filter replaces the one with the same handle at once.
+const HANDLE: u32 = 1;
 const QDISC_HANDLE: u32 = 0xffff_0000;
 const QDISC_PARENT: u32 = 0xffff_fff1;
 const QDISC_KIND: &str = "clsact";
@@ -26,16 +26,11 @@ const MIRRED_PARAMETERS: u16 = 2;
 const ACTION_STOLEN: u32 = 4;
 
 const LOAD_WORD: u16 = 0x20;
-const LOAD_HALF_WORD: u16 = 0x28;
 const AND: u16 = 0x54;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;
 /// The pseudo offset of the packet's mark.
 const MARK: u32 = 0xffff_f014;
-/// The offsets in an Ethernet frame, which loopback has too.
-const ETHER_TYPE: u32 = 12;
-const IPV4_DEST: u32 = 14 + 16;
-const IPV6_DEST: u32 = 14 + 24;
 const MATCH: Instruction = Instruction::new(RETURN, u32::MAX);
 const NO_MATCH: Instruction = Instruction::new(RETURN, 0);
 
@@ -69,19 +64,15 @@ pub(crate) struct Place {
     pub direction: Direction,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Selection {
     All,
     Marked(MarkMask),
-    /// The marked frames for one of these addresses.
-    MarkedFor(MarkMask, Vec<IpAddr>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Filter {
     pub from: Place,
-    /// Tells Arctic's filters in one place apart. A new filter replaces the one with the same handle at once.
-    pub handle: u32,
     pub selection: Selection,
     pub to: Place,
 }
@@ -122,37 +113,11 @@ impl Instruction {
 }
 
 impl Selection {
-    fn program(&self) -> Vec<Instruction> {
-        let require_mark = |mask: &MarkMask| {
-            let compare = Instruction::compare(super::mark(*mask), [1, 0]);
-            vec![Instruction::new(LOAD_WORD, MARK), Instruction::new(AND, mask.bits()), compare, NO_MATCH]
-        };
-        match self {
-            Self::All => vec![MATCH],
-            Self::Marked(mask) => [require_mark(mask), vec![MATCH]].concat(),
-            Self::MarkedFor(mask, addresses) => {
-                let tests = addresses.iter().flat_map(|address| match_dest(*address));
-                require_mark(mask).into_iter().chain(tests).chain([NO_MATCH]).collect()
-            }
-        }
+    fn program(self) -> Vec<Instruction> {
+        let Self::Marked(mask) = self else { return vec![MATCH] };
+        let compare = Instruction::compare(capture_mark(mask), [1, 0]);
+        vec![Instruction::new(LOAD_WORD, MARK), Instruction::new(AND, mask.bits()), compare, NO_MATCH, MATCH]
     }
-}
-
-/// Returns instructions that match a frame for this address, and otherwise continue after their end.
-fn match_dest(address: IpAddr) -> Vec<Instruction> {
-    let (ether_type, start) =
-        if address.is_ipv4() { (libc::ETH_P_IP, IPV4_DEST) } else { (libc::ETH_P_IPV6, IPV6_DEST) };
-    let mut tests = vec![(Instruction::new(LOAD_HALF_WORD, ETHER_TYPE), ether_type.cast_unsigned())];
-    for (word, offset) in octets(address).as_chunks().0.iter().zip((start..).step_by(4)) {
-        tests.push((Instruction::new(LOAD_WORD, offset), u32::from_be_bytes(*word)));
-    }
-
-    let mut program = vec![];
-    for (later_tests, (load, value)) in (0..tests.len() as u8).rev().zip(tests) {
-        program.extend([load, Instruction::compare(value, [0, 2 * later_tests + 1])]);
-    }
-    program.push(MATCH);
-    program
 }
 
 fn write_header(w: &mut Writer, link: u32, handle: u32, parent: u32, info: u32) {
@@ -193,7 +158,7 @@ impl Listed {
 
     /// The kernel also lists the head of each priority, which has no handle.
     fn is_our_filter(&self) -> bool {
-        self.priority == PRIORITY && self.kind == FILTER_KIND && self.handle != 0
+        self.priority == PRIORITY && self.kind == FILTER_KIND && HANDLE != 0
     }
 
     fn came_with_qdisc(&self) -> bool {
@@ -217,9 +182,7 @@ fn list_filters(netlink: &Netlink, place: Place) -> Result<Vec<Listed>, KernelEr
 
 impl Filter {
     pub(crate) fn exists(&self, netlink: &Netlink) -> Result<bool, KernelError> {
-        Ok(list_filters(netlink, self.from)?
-            .iter()
-            .any(|listed| listed.is_our_filter() && listed.handle == self.handle))
+        Ok(list_filters(netlink, self.from)?.iter().any(|listed| listed.is_our_filter() && listed.handle == HANDLE))
     }
 
     pub(crate) fn install(&self, netlink: &Netlink) -> Result<(), FilterError> {
@@ -227,7 +190,7 @@ impl Filter {
         let program = self.selection.program();
         let attempted = "adding a traffic control filter, which needs the kernel modules cls_bpf and act_mirred";
         let added = netlink.change(libc::RTM_NEWTFILTER, NLM_F_CREATE, attempted.to_owned(), |w| {
-            write_filter_header(w, self.from, self.handle);
+            write_filter_header(w, self.from, HANDLE);
             w.nested(OPTIONS, |w| {
                 w.bytes(BPF_LENGTH, &(program.len() as u16).to_ne_bytes());
                 w.bytes(BPF_PROGRAM, &Vec::from_iter(program.iter().flat_map(|instruction| instruction.encode())));
@@ -266,13 +229,13 @@ impl Filter {
     }
 
     pub(crate) fn remove(&self, netlink: &Netlink) -> Result<(), KernelError> {
-        remove_where(netlink, self.from, |handle| handle == self.handle)
+        remove_at(netlink, self.from)
     }
 }
 
-fn remove_where(netlink: &Netlink, place: Place, is_selected: impl Fn(u32) -> bool) -> Result<(), KernelError> {
+pub(crate) fn remove_at(netlink: &Netlink, place: Place) -> Result<(), KernelError> {
     let mut ours = list_filters(netlink, place)?;
-    ours.retain(|filter| filter.is_our_filter() && is_selected(filter.handle));
+    ours.retain(Listed::is_our_filter);
     for filter in &ours {
         let attempted = "deleting a traffic control filter".to_owned();
         netlink.change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, filter.handle))?;
@@ -300,7 +263,7 @@ pub(crate) fn remove_all(netlink: &Netlink) -> Result<(), KernelError> {
         listed => listed?,
     };
     for qdisc in qdiscs.into_iter().filter(|qdisc| qdisc.kind == QDISC_KIND) {
-        remove_where(netlink, Place { link: qdisc.link, direction: Direction::Egress }, |_| true)?;
+        remove_at(netlink, Place { link: qdisc.link, direction: Direction::Egress })?;
     }
     Ok(())
 }

@@ -1,15 +1,15 @@
-//! Keeps the nftables table, the filters, the devices and the policy rule of an inline server in line with a plan.
+//! Keeps the nftables table, the filters and the devices of an inline server in line with a plan.
 
 use super::{
     device::{self, Device},
     filter::{self, Direction, Filter, FilterError, Place, Selection},
-    loopback,
+    upgrade,
 };
-use crate::{failed, netlink::Netlink, nft, routing::route::LOOPBACK_INDEX, rtnl::Rtnl};
+use crate::{failed, netlink::Netlink, nft, rtnl::Rtnl};
 use arctic_core::model::{Finding, shell_word};
 use arctic_host::{
     inline::{WIRE_CHECK, WirePlan},
-    kernel::{Family, KernelError, LOOPBACK, MarkMask},
+    kernel::{KernelError, MarkMask, inline},
 };
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use std::{
@@ -30,11 +30,10 @@ pub(crate) struct Installed {
     pub netfilter: Netlink,
     traffic_control: Netlink,
     rtnl: Rtnl,
-    /// The plan for which the table was last written, and why the table lacks the short cut's rules, if it does.
-    table: Option<(WirePlan, Option<KernelError>)>,
+    /// The plan for which the table was last written.
+    written: Option<WirePlan>,
     devices: BTreeMap<String, Arc<Device>>,
     filters: Vec<KnownFilter>,
-    has_short_cut: bool,
 }
 
 struct KnownFilter {
@@ -88,10 +87,9 @@ impl Installed {
             netfilter: Netlink::open(NETLINK_NETFILTER)?,
             traffic_control: Netlink::open(NETLINK_ROUTE)?,
             rtnl: Rtnl::open_strict()?,
-            table: None,
+            written: None,
             devices: BTreeMap::new(),
             filters: vec![],
-            has_short_cut: false,
         })
     }
 
@@ -99,14 +97,9 @@ impl Installed {
         &self.devices
     }
 
-    pub(crate) fn has_short_cut(&self) -> bool {
-        self.has_short_cut
-    }
-
     pub(crate) fn apply(&mut self, plan: &WirePlan, is_table_damaged: bool) -> Vec<Finding> {
         let mut faults = vec![];
-        // The table comes first, because proxied connections leak to the wire while it is missing.
-        if (is_table_damaged || self.table.as_ref().is_none_or(|(written, _)| written != plan))
+        if (is_table_damaged || self.written.as_ref() != Some(plan))
             && let Err(e) = self.write_table(plan)
         {
             faults.push(Fault::from(e).finding("", "inline traffic takes plain routing"));
@@ -121,12 +114,6 @@ impl Installed {
             }
         }
 
-        let short_cut = plan.has_short_cut.then(|| self.install_short_cut(plan));
-        self.has_short_cut = matches!(short_cut, Some(Ok(())));
-        if let Some(Err(fault)) = short_cut {
-            faults.push(fault.finding(LOOPBACK, "inline TCP travels as packets, without the proxy's short cut"));
-        }
-
         for obsolete in self.filters.extract_if(.., |known| !known.is_wanted) {
             if let Err(e) = obsolete.filter.remove(&self.traffic_control) {
                 tracing::debug!("cannot delete a filter, whose interface may have gone: {e}");
@@ -136,17 +123,17 @@ impl Installed {
     }
 
     fn write_table(&mut self, plan: &WirePlan) -> Result<(), KernelError> {
-        self.table = None;
-        let without_short_cut = match nft::inline::write(&self.netfilter, plan, self.mask) {
-            Ok(()) => None,
-            // The short cut needs conntrack and its labels, whereas packets need neither.
-            Err(e) if plan.has_short_cut => {
-                nft::inline::write(&self.netfilter, &WirePlan { has_short_cut: false, ..plan.clone() }, self.mask)?;
-                Some(e)
-            }
-            Err(e) => return Err(e),
-        };
-        self.table = Some((plan.clone(), without_short_cut));
+        self.written = None;
+        let table = inline::table(plan, self.mask, rustix::process::geteuid().as_raw());
+        if let Err(e) = nft::inline::update(&self.netfilter, &table) {
+            // Another program may have given one of the table's names to something else.
+            tracing::debug!("the table is replaced, and loses the pins of its connections until they are renewed: {e}");
+            nft::inline::replace(&self.netfilter, &table)?;
+        }
+        if !plan.has_predecessor {
+            upgrade::remove_proxy(&self.netfilter, &self.traffic_control, &self.rtnl)?;
+        }
+        self.written = Some(plan.clone());
         Ok(())
     }
 
@@ -166,31 +153,8 @@ impl Installed {
 
         let ingress = |link| Place { link, direction: Direction::Ingress };
         let egress = |link| Place { link, direction: Direction::Egress };
-        self.ensure(Filter { from: ingress(device), handle: 1, selection: Selection::All, to: ingress(uplink) })?;
-        self.ensure(Filter {
-            from: egress(uplink),
-            handle: 1,
-            selection: Selection::Marked(self.mask),
-            to: egress(device),
-        })
-    }
-
-    /// Routes the segments of programs to the proxy, and makes the proxy's segments arrive on the uplinks.
-    fn install_short_cut(&mut self, plan: &WirePlan) -> Result<(), Fault> {
-        let from = Place { link: LOOPBACK_INDEX, direction: Direction::Egress };
-        for (interface, device) in self.devices.clone() {
-            let addresses = plan.own.iter().filter(|own| own.interface == interface).map(|own| own.local);
-            let selection = Selection::MarkedFor(self.mask, addresses.collect());
-            let to = Place { link: device.uplink, direction: Direction::Ingress };
-            self.ensure(Filter { from, handle: device.uplink, selection, to })?;
-        }
-        for family in BTreeSet::from_iter(plan.own.iter().map(|own| Family::of(own.local))) {
-            loopback::install(&self.rtnl, family, self.mask)?;
-        }
-        match &self.table {
-            Some((_, Some(lacking))) => Err(lacking.clone().into()),
-            _ => Ok(()),
-        }
+        self.ensure(Filter { from: ingress(device), selection: Selection::All, to: ingress(uplink) })?;
+        self.ensure(Filter { from: egress(uplink), selection: Selection::Marked(self.mask), to: egress(device) })
     }
 
     fn ensure(&mut self, filter: Filter) -> Result<(), Fault> {
@@ -204,7 +168,7 @@ impl Installed {
             }
         }
 
-        self.filters.retain(|known| (known.filter.from, known.filter.handle) != (filter.from, filter.handle));
+        self.filters.retain(|known| known.filter.from != filter.from);
         filter.install(&self.traffic_control).map_err(Fault::Filter)?;
         self.filters.push(KnownFilter { filter, missing_since: None, is_wanted: true });
         Ok(())
@@ -224,7 +188,7 @@ impl Installed {
         if let Err(e) = nft::inline::remove(&self.netfilter) {
             tracing::debug!("{e}");
         }
-        self.table = None;
+        self.written = None;
         self.devices.clear();
         self.filters.clear();
     }
@@ -237,7 +201,7 @@ pub fn remove_all() -> Result<(), KernelError> {
         nft::inline::remove(&kernel.netfilter)?;
     }
     filter::remove_all(&kernel.traffic_control)?;
-    Family::BOTH.into_iter().try_for_each(|family| loopback::remove(&kernel.rtnl, family))?;
+    upgrade::remove_proxy(&kernel.netfilter, &kernel.traffic_control, &kernel.rtnl)?;
     device::remove_parked(&kernel.rtnl)
 }
 
@@ -249,7 +213,7 @@ pub fn check_support() -> Option<Finding> {
         let device = Device::create(&kernel.rtnl, 0, false)?;
         let place = |direction| Place { link: device.index, direction };
         let selection = Selection::Marked(kernel.mask);
-        let filter = Filter { from: place(Direction::Egress), handle: 1, selection, to: place(Direction::Ingress) };
+        let filter = Filter { from: place(Direction::Egress), selection, to: place(Direction::Ingress) };
         filter.install(&kernel.traffic_control).map_err(Fault::Filter)
     };
     attempt().err().map(|fault| fault.finding("", "`arctic up --inline` cannot work on this host"))

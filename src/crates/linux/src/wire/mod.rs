@@ -5,19 +5,16 @@
 //! | `installed` | Keeps the nftables table, the filters and the devices in line with a plan. |
 //! | `filter` | Writes the traffic control filters. |
 //! | `device` | The TAP or TUN device beside each uplink. |
-//! | `loopback` | The policy rule that keeps a proxied connection on this host. |
-//! | `short_cut` | Finds out whether the proxy would change anything for a connection. |
+//! | `upgrade` | Removes what an agent of 0.7.0 has needed for its proxied connections. |
 
 mod device;
 mod filter;
 mod installed;
-mod loopback;
-mod short_cut;
+mod upgrade;
 
 pub use device::NAME_START;
 pub use installed::{check_support, remove_all};
-pub(crate) use loopback::RULE_PROTOCOL;
-pub use short_cut::Side;
+pub(crate) use upgrade::RULE_PROTOCOL;
 
 use crate::{
     netlink::{Netlink, messages},
@@ -27,7 +24,7 @@ use crate::{
 };
 use arctic_core::{
     model::{Finding, lock},
-    wire::ip,
+    wire::ip::{self, TcpEnds},
 };
 use arctic_host::{
     env::BoxFuture,
@@ -49,11 +46,6 @@ use std::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// Returns the fwmark of the packets that a filter of this module redirects. No route of a gateway uses it.
-pub const fn mark(mask: MarkMask) -> u32 {
-    mask.tunnel_bit()
-}
-
 pub struct LinuxWire {
     mask: MarkMask,
     installed: Mutex<Installed>,
@@ -63,7 +55,8 @@ pub struct LinuxWire {
     own_port: u32,
     is_damaged: AtomicBool,
     routes: Rtnl,
-    examiner: Mutex<short_cut::Examiner>,
+    /// Reads the pins of connections. It has its own lock, so that no burst waits for a change of the table.
+    pins: Mutex<Netlink>,
 }
 
 /// What the packet path needs. It has its own lock, so that no packet waits for a netlink request.
@@ -71,7 +64,6 @@ pub struct LinuxWire {
 struct Attached {
     devices: Vec<Arc<Device>>,
     by_address: BTreeMap<IpAddr, Arc<Device>>,
-    has_short_cut: bool,
     reader: Option<Waker>,
 }
 
@@ -89,7 +81,7 @@ impl LinuxWire {
             notifications: unsafe { AsyncFd::register(notifications) }?,
             is_damaged: AtomicBool::new(false),
             routes: Rtnl::open_strict()?,
-            examiner: Mutex::new(short_cut::Examiner::open()?),
+            pins: Mutex::new(Netlink::open(NETLINK_NETFILTER)?),
         })
     }
 
@@ -124,7 +116,6 @@ impl Wire for LinuxWire {
         self.attach(Attached {
             devices: devices.values().cloned().collect(),
             by_address: plan.own.iter().filter_map(|own| Some((own.local, device_of(&own.interface)?))).collect(),
-            has_short_cut: installed.has_short_cut(),
             reader: None,
         });
         faults
@@ -147,6 +138,17 @@ impl Wire for LinuxWire {
         })
     }
 
+    fn held(&self) -> BTreeSet<TcpEnds> {
+        nft::inline::read_held(&lock(&self.pins)).unwrap_or_else(|e| {
+            tracing::warn!("cannot find out whether an earlier agent has lost the data of connections: {e}");
+            BTreeSet::new()
+        })
+    }
+
+    fn is_held(&self, ends: TcpEnds) -> bool {
+        nft::inline::is_held(&lock(&self.pins), ends).inspect_err(|e| tracing::debug!("{e}")) == Ok(true)
+    }
+
     fn leads_to(&self, address: IpAddr) -> bool {
         let hop = host_routes::next_hop(&self.routes, address, self.mask.own()).ok().flatten();
         hop.is_some_and(|hop| lock(&self.attached).devices.iter().any(|device| device.uplink == hop.link))
@@ -165,11 +167,11 @@ impl Wire for LinuxWire {
         Poll::Pending
     }
 
-    fn write(&self, frame: &[u8]) -> io::Result<()> {
+    fn write(&self, frame: &[u8], rest: &[u8]) -> io::Result<()> {
         let ends = frame.get(FRAME_HEADER_BYTES..).and_then(addresses_of);
         let (source, dest) = ends.ok_or(io::ErrorKind::InvalidInput)?;
         let device = lock(&self.attached).by_address.get(&dest).cloned();
-        device.ok_or(io::ErrorKind::AddrNotAvailable)?.write(frame, source)
+        device.ok_or(io::ErrorKind::AddrNotAvailable)?.write(frame, rest, source)
     }
 
     fn joins_datagrams(&self) -> bool {

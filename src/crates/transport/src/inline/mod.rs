@@ -3,9 +3,11 @@
 //! | Module | Job |
 //! |---|---|
 //! | `neighbour` | Decides which addresses of a peer are taken from the wire. |
-//! | `segment` | Reads what a TCP handshake has negotiated. |
+//! | `early_acks` | Acknowledges a bulk sender's segments early, and feeds them to their receiver. |
+//! | `segment` | Reads and writes TCP segments. |
 //! | `nat` | Imitates the 1:1 NAT that a carried packet no longer passes. |
 
+pub mod early_acks;
 pub mod nat;
 pub mod neighbour;
 pub mod segment;

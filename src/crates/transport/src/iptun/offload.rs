@@ -1,4 +1,4 @@
-//! UDP GSO and GRO on the TUN device. Several datagrams of one UDP flow cross the device as one frame, which this
+//! GSO and UDP GRO on the TUN device. Several packets of one flow cross the device as one frame, which this
 //! module segments or coalesces. The kernel then runs its firewall once for the whole frame (`virtio_net_hdr`, virtio
 //! 1.2 §5.1.6).
 
@@ -12,13 +12,20 @@ pub const FRAME_HEADER_BYTES: usize = 10;
 pub const FRAME_MAX_BYTES: usize = FRAME_HEADER_BYTES + 65_535;
 const NEEDS_CHECKSUM: u8 = 1;
 const WHOLE: u8 = 0;
+const TCP_V4_SEGMENTS: u8 = 1;
+const TCP_V6_SEGMENTS: u8 = 4;
 const UDP_SEGMENTS: u8 = 5;
+/// The bit beside the kind of segments which says that they use ECN.
+const HAS_ECN: u8 = 0x80;
 const UDP_HEADER_BYTES: usize = 8;
 /// The offset of the checksum in a UDP header.
 const UDP_CHECKSUM: u16 = 6;
 const TCP_HEADER_BYTES: usize = 20;
 /// The offset of the checksum in a TCP header.
 const TCP_CHECKSUM: usize = 16;
+/// The TCP flags that only the first segment of a frame keeps (CWR), and those that only the last one keeps (FIN and PSH).
+const FIRST_TCP_FLAGS: u8 = 0x80;
+const LAST_TCP_FLAGS: u8 = 0x09;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
 /// The IPv4 flags and fragment offset of an unfragmented packet with Don't Fragment set.
@@ -31,11 +38,55 @@ const JOINED_MAX: usize = 64;
 /// can be coalesced with it.
 const OPEN_MAX: usize = 8;
 
+/// What the kernel has left undone in a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Offload {
+    pub needs_checksum: bool,
+    /// The data in each packet, if the frame stands for several.
+    pub segment_bytes: Option<u16>,
+}
+
+impl Offload {
+    /// Reads the header of a frame, and returns it with the packet.
+    pub fn of(frame: &[u8]) -> Option<(Self, &[u8])> {
+        let (&[flags, kind, _, _, size @ .., _, _, _, _], packet) = frame.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+        let segment_bytes = (kind != WHOLE).then_some(u16::from_ne_bytes(size));
+        Some((Self { needs_checksum: flags & NEEDS_CHECKSUM != 0, segment_bytes }, packet))
+    }
+
+    /// Returns the header of a frame with a TCP segment whose checksum covers only the pseudo-header.
+    pub(crate) fn write_for_tcp(
+        ip_bytes: usize,
+        tcp_bytes: usize,
+        segment_bytes: Option<u16>,
+    ) -> [u8; FRAME_HEADER_BYTES] {
+        let kind = match segment_bytes {
+            None => WHOLE,
+            Some(_) if ip_bytes == V4_HEADER_BYTES => TCP_V4_SEGMENTS,
+            Some(_) => TCP_V6_SEGMENTS,
+        };
+        let numbers = [(ip_bytes + tcp_bytes) as u16, segment_bytes.unwrap_or(0), ip_bytes as u16, TCP_CHECKSUM as u16];
+        let [[a, b], [c, d], [e, f], [g, h]] = numbers.map(u16::to_ne_bytes);
+        [NEEDS_CHECKSUM, kind, a, b, c, d, e, f, g, h]
+    }
+}
+
+/// How a frame is cut into packets.
+#[derive(Clone, Copy)]
+struct Cut {
+    protocol: u8,
+    /// The offsets of the UDP or TCP header, and of the data.
+    transport: usize,
+    data: usize,
+    /// The data in each packet.
+    size: usize,
+}
+
 /// Splits one frame from the TUN device into its packets.
 pub struct GsoSegments<'a> {
     packet: &'a mut [u8],
-    /// The offset of the UDP header and the payload size of each segment, or `None` if the frame is a single packet.
-    cut: Option<(usize, usize)>,
+    /// `None` if the frame is a single packet.
+    cut: Option<Cut>,
     /// The offset of the next segment's payload in a GSO frame, or the packet's length after the last segment.
     at: usize,
     number: u16,
@@ -49,48 +100,73 @@ impl<'a> GsoSegments<'a> {
         let size = usize::from(u16::from_ne_bytes(size));
         let start = usize::from(u16::from_ne_bytes([s0, s1]));
         let checksum = start + usize::from(u16::from_ne_bytes([o0, o1]));
-        let cut = match kind & 0x7f {
-            WHOLE => None,
-            UDP_SEGMENTS if size > 0 && flags & NEEDS_CHECKSUM != 0 => Some((start, size)),
+
+        let (protocol, transport_bytes) = match kind & !HAS_ECN {
+            WHOLE => {
+                if flags & NEEDS_CHECKSUM != 0 {
+                    let covered = packet.get(start..).filter(|p| checksum + 2 <= start + p.len()).ok_or(Malformed)?;
+                    let sum = not_zero(!fold(sum_of(covered, 0)));
+                    packet[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
+                }
+                return Ok(Self { packet, cut: None, at: 0, number: 0 });
+            }
+            UDP_SEGMENTS => (UDP, UDP_HEADER_BYTES),
+            TCP_V4_SEGMENTS | TCP_V6_SEGMENTS => {
+                let words = packet.get(start + 12).ok_or(Malformed)? >> 4;
+                (TCP, (4 * usize::from(words)).max(TCP_HEADER_BYTES))
+            }
             _ => return Err(Malformed),
         };
-        let at = match cut {
-            Some((udp, _)) if udp + UDP_HEADER_BYTES < packet.len() && udp >= header_bytes(packet)? => {
-                udp + UDP_HEADER_BYTES
-            }
-            Some(_) => return Err(Malformed),
-            None => 0,
-        };
-        if cut.is_none() && flags & NEEDS_CHECKSUM != 0 {
-            let covered = packet.get(start..).filter(|p| checksum + 2 <= start + p.len()).ok_or(Malformed)?;
-            let sum = not_zero(!fold(sum_of(covered, 0)));
-            packet[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
+
+        let data = start + transport_bytes;
+        if size == 0 || flags & NEEDS_CHECKSUM == 0 || data >= packet.len() || start < header_bytes(packet)? {
+            return Err(Malformed);
         }
-        Ok(Self { packet, cut, at, number: 0 })
+        Ok(Self { packet, cut: Some(Cut { protocol, transport: start, data, size }), at: data, number: 0 })
     }
 
     /// Writes the next packet of a GSO frame to the start of `to` and returns its length. Returns `None` after the last
     /// packet.
     pub fn next_into(&mut self, to: &mut [u8]) -> Option<usize> {
         let rest = self.packet.get(self.at..).filter(|rest| !rest.is_empty())?;
-        let Some((udp, size)) = self.cut else {
+        let Some(Cut { protocol, transport, data: head, size }) = self.cut else {
             to[..rest.len()].copy_from_slice(rest);
             self.at = self.packet.len();
             return Some(self.packet.len());
         };
+
         let data = &rest[..size.min(rest.len())];
-        let head = udp + UDP_HEADER_BYTES;
-        let len = head + data.len();
-        to[..head].copy_from_slice(&self.packet[..head]);
-        to[head..len].copy_from_slice(data);
+        let packet = &mut to[..head + data.len()];
+        packet[..head].copy_from_slice(&self.packet[..head]);
+        packet[head..].copy_from_slice(data);
+        let checksum = if protocol == UDP {
+            set_lengths(packet, transport, self.number);
+            transport + usize::from(UDP_CHECKSUM)
+        } else {
+            set_ip_length(packet, transport, self.number);
+            set_tcp_position(&mut packet[transport..], self.at - head, data.len() == rest.len());
+            transport + TCP_CHECKSUM
+        };
+        let sum = not_zero(!fold(sum_of(&packet[transport..], u32::from(pseudo_sum(packet, protocol, transport)))));
+        packet[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
+
         self.at += data.len();
-        let packet = &mut to[..len];
-        set_lengths(packet, udp, self.number);
         self.number = self.number.wrapping_add(1);
-        let sum = not_zero(!fold(sum_of(&packet[udp..], u32::from(pseudo_sum(packet, udp)))));
-        packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
-        Some(len)
+        Some(packet.len())
     }
+}
+
+/// Adapts a TCP header to the part of its frame's data that begins at `offset`, and zeroes its checksum.
+fn set_tcp_position(tcp: &mut [u8], offset: usize, is_last: bool) {
+    let seq = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]).wrapping_add(offset as u32);
+    tcp[4..8].copy_from_slice(&seq.to_be_bytes());
+    if offset > 0 {
+        tcp[13] &= !FIRST_TCP_FLAGS;
+    }
+    if !is_last {
+        tcp[13] &= !LAST_TCP_FLAGS;
+    }
+    tcp[TCP_CHECKSUM..][..2].fill(0);
 }
 
 fn header_bytes(packet: &[u8]) -> Result<usize, TunnelRefusal> {
@@ -104,25 +180,30 @@ fn header_bytes(packet: &[u8]) -> Result<usize, TunnelRefusal> {
 /// Sets the IP and UDP length fields to the packet's actual length, and zeroes the UDP checksum. `number` is the
 /// segment's index in its frame, and is added to the IPv4 ID.
 fn set_lengths(packet: &mut [u8], udp: usize, number: u16) {
+    set_ip_length(packet, udp, number);
+    let length = (packet.len() - udp) as u16;
+    packet[udp + 4..udp + 6].copy_from_slice(&length.to_be_bytes());
+    packet[udp + 6..udp + 8].fill(0);
+}
+
+fn set_ip_length(packet: &mut [u8], transport: usize, number: u16) {
     let len = packet.len();
     if packet[0] >> 4 == 4 {
         let id = u16::from_be_bytes([packet[4], packet[5]]).wrapping_add(number);
         packet[2..4].copy_from_slice(&(len as u16).to_be_bytes());
         packet[4..6].copy_from_slice(&id.to_be_bytes());
         packet[10..12].fill(0);
-        let sum = checksum(&packet[..udp]);
+        let sum = checksum(&packet[..transport]);
         packet[10..12].copy_from_slice(&sum.to_be_bytes());
     } else {
         packet[4..6].copy_from_slice(&((len - V6_HEADER_BYTES) as u16).to_be_bytes());
     }
-    packet[udp + 4..udp + 6].copy_from_slice(&((len - udp) as u16).to_be_bytes());
-    packet[udp + 6..udp + 8].fill(0);
 }
 
-/// Returns the sum of the UDP pseudo-header (RFC 768, RFC 8200 §8.1).
-fn pseudo_sum(packet: &[u8], udp: usize) -> u16 {
+/// Returns the sum of the pseudo-header (RFC 768, RFC 8200 §8.1).
+fn pseudo_sum(packet: &[u8], protocol: u8, transport: usize) -> u16 {
     let addresses = if packet[0] >> 4 == 4 { &packet[12..20] } else { &packet[8..40] };
-    fold(sum_of(addresses, u32::from(UDP) + (packet.len() - udp) as u32))
+    fold(sum_of(addresses, u32::from(protocol) + (packet.len() - transport) as u32))
 }
 
 /// Replaces a checksum of 0 with 0xffff, because 0 means "no checksum" in UDP.
@@ -176,7 +257,7 @@ impl Datagram {
         };
         let is_whole = packet[udp + 4..udp + 6] == ((len - udp) as u16).to_be_bytes();
         let has_checksum = packet[udp + 6..udp + 8] != [0, 0];
-        let is_right = || fold(sum_of(&packet[udp..], u32::from(pseudo_sum(packet, udp)))) == 0xffff;
+        let is_right = || fold(sum_of(&packet[udp..], u32::from(pseudo_sum(packet, UDP, udp)))) == 0xffff;
         (is_whole && has_checksum && is_right()).then_some(Self {
             flow,
             number,
@@ -256,7 +337,7 @@ impl Frame {
         if let Some(Joined { first: Datagram { udp, data_len, .. }, count: 2.., .. }) = self.joined {
             let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
             set_lengths(packet, udp, 0);
-            let sum = pseudo_sum(packet, udp);
+            let sum = pseudo_sum(packet, UDP, udp);
             packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
             header[..2].copy_from_slice(&[NEEDS_CHECKSUM, UDP_SEGMENTS]);
             let numbers = [(udp + UDP_HEADER_BYTES) as u16, data_len as u16, udp as u16, UDP_CHECKSUM];
@@ -335,7 +416,7 @@ mod tests {
         packet.extend_from_slice(&[0x10, flow, 0x20, 0x00, 0, 0, 0, 0]);
         packet.extend((0..data_len).map(|i| tag.wrapping_mul(31).wrapping_add(i as u8)));
         set_lengths(&mut packet, udp, 0);
-        let sum = not_zero(!fold(sum_of(&packet[udp..], u32::from(pseudo_sum(&packet, udp)))));
+        let sum = not_zero(!fold(sum_of(&packet[udp..], u32::from(pseudo_sum(&packet, UDP, udp)))));
         packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
         packet
     }
@@ -492,7 +573,7 @@ mod tests {
         frame[6..8].copy_from_slice(&(udp as u16).to_ne_bytes());
         frame[8..10].copy_from_slice(&UDP_CHECKSUM.to_ne_bytes());
         frame.extend_from_slice(&packet);
-        let pseudo = pseudo_sum(&packet, udp);
+        let pseudo = pseudo_sum(&packet, UDP, udp);
         frame[10 + udp + 6..10 + udp + 8].copy_from_slice(&pseudo.to_be_bytes());
         let mut to = vec![0; 2000];
         let len = GsoSegments::of(&mut frame).unwrap().next_into(&mut to).unwrap();

@@ -18,7 +18,6 @@ use super::{
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
-    short_cuts::Proxied,
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -136,28 +135,7 @@ impl Source {
         opened: Option<Box<Opened>>,
     ) {
         let Some(admitted) = self.admit(source, dest) else { return };
-        let service = opened.as_ref().map(|opened| opened.service);
-        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, service, opened, admitted));
-    }
-
-    /// Like [`Self::spawn`], for a connection to an inline server, which no route covers.
-    pub(crate) fn spawn_short_cut(
-        self: &Arc<Self>,
-        client: TcpStream,
-        source: SocketAddr,
-        dest: SocketAddr,
-        service: ServiceId,
-        proxied: Proxied,
-    ) {
-        let Some(admitted) = self.admit(source, dest) else { return };
-        let carrying = self.clone().carry(client, source, dest, Some(service), None, admitted);
-        self.lifecycle.spawn_flow(async move {
-            tokio::select! {
-                biased;
-                () = proxied.abandoned() => {}
-                () = carrying => {}
-            }
-        });
+        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, admitted));
     }
 
     /// Counts a flow before its task is spawned, because many clients can be accepted before any of their tasks runs.
@@ -185,12 +163,12 @@ impl Source {
         client: TcpStream,
         source: SocketAddr,
         dest: SocketAddr,
-        service: Option<ServiceId>,
         opened: Option<Box<Opened>>,
         Admitted { place: _place, memory, delivery }: Admitted,
     ) {
         let forwarding = self.forwarding.borrow().clone();
         let span = || flow_span(source, dest);
+        let service = opened.as_ref().map(|opened| opened.service);
         let service = service.or_else(|| self.service_of_syn(&forwarding, source, dest)).or_else(|| {
             let interface = entered_by(&forwarding, &client);
             forwarding.route_for(source.ip(), Destination::tcp(dest), interface.as_deref()).map(|route| route.service)

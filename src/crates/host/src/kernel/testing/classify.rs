@@ -265,6 +265,9 @@ impl<'a> Walk<'a> {
             | Action::Report { .. }
             | Action::NoteJudged(_)
             | Action::NoteFlow(..)
+            | Action::RenewDest(..)
+            | Action::NoteConnection(..)
+            | Action::ForgetConnection(..)
             | Action::RestoreAddresses(_)
             | Action::RestorePorts
             | Action::Vouch(_)
@@ -390,6 +393,9 @@ impl<'a> Walk<'a> {
             Match::Judged(family) => Family::of(packet.dest) == *family,
             Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
             Match::TcpOption(_) | Match::HasDscp(_) => false,
+            Match::EndsIn(..) | Match::ConnectionIn { .. } | Match::TransportBytes { .. } => {
+                unreachable!("only the table of an inline server has this match")
+            }
             // A test packet follows a trial which has found no masquerading.
             Match::FlowIn(..) | Match::FlowNotIn(..) => false,
             // A test packet is valid and routed, comes from an ephemeral port, and is neither an error nor a SYN-ACK.

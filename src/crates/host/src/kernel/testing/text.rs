@@ -60,6 +60,17 @@ fn set(Set { name, elements }: &Set) -> String {
             let port = if key.has_port { " . inet_proto . inet_service" } else { "" };
             expiring(format!("{0} . {0}{port}", address(&key.family)), *timeout)
         }
+        Elements::Addresses { family, addresses, timeout } => {
+            let declaration = if timeout.is_zero() { address(family) } else { expiring(address(family), *timeout).0 };
+            (declaration, addresses.iter().map(ToString::to_string).collect())
+        }
+        Elements::Pairs(family, pairs) => (
+            format!("{0} . {0}", address(family)),
+            pairs.iter().map(|(source, dest)| format!("{source} . {dest}")).collect(),
+        ),
+        Elements::Connections { family, timeout } => {
+            expiring(format!("{0} . inet_service . {0} . inet_service", address(family)), *timeout)
+        }
         Elements::Clients(family) => expiring(format!("{0} : {0}", address(family)), ANNOUNCED_FOR),
         Elements::Jumps { key, jumps } => {
             let declaration = match key {
@@ -174,6 +185,14 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::TcpOption(number) => format!("tcp option {number} exists"),
         Match::HasDscp(Family::V4) => "ip dscp != cs0".into(),
         Match::HasDscp(Family::V6) => "ip6 dscp != cs0".into(),
+        Match::EndsIn(family, set) => format!("{0} saddr . {0} daddr @{set}", ip(*family)),
+        Match::ConnectionIn { family, set, is_reversed: false } => format!("{} @{set}", both_ends(*family)),
+        Match::ConnectionIn { family, set, is_reversed: true } => {
+            format!("{0} daddr . th dport . {0} saddr . th sport @{set}", ip(*family))
+        }
+        Match::TransportBytes { protocol: number, offset, bytes } => {
+            format!("meta l4proto {} @th,{},64 {:#x}", protocol(*number), 8 * offset, u64::from_be_bytes(*bytes))
+        }
         Match::Pushed => "tcp flags & psh == psh".into(),
         Match::Opening => format!("{flags} == syn"),
         Match::NotOpening => format!("{flags} != syn"),
@@ -214,6 +233,9 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::SetPriority(priority) => format!("meta priority set {:x}:0", priority >> 16),
         Action::Count(counter) => format!("counter name {counter:?}"),
         Action::NoteJudged(family) => format!("update @{} {{ {} }}", sets::judged(*family), both_ends(*family)),
+        Action::RenewDest(family, set) => format!("update @{set} {{ {} daddr }}", ip(*family)),
+        Action::NoteConnection(family, set) => format!("update @{set} {{ {} }}", both_ends(*family)),
+        Action::ForgetConnection(family, set) => format!("delete @{set} {{ {} }}", both_ends(*family)),
         Action::NoteFlow(key, set) => format!("update @{set} {{ {} }}", flow(*key)),
         Action::RestoreAddresses(family) => {
             format!("{0} saddr set ct original {0} saddr {0} daddr set ct original {0} daddr", ip(*family))

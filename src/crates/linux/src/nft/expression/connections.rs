@@ -109,16 +109,6 @@ impl Expressions {
         self.compare(CMP_NEQ, &if is_set { [0; 16] } else { label.bitmap() });
     }
 
-    pub(super) fn look_up_judged(&mut self, family: Family) {
-        self.both_ends(family);
-        self.lookup(sets::judged(family), false);
-    }
-
-    pub(super) fn note_judged(&mut self, family: Family) {
-        self.both_ends(family);
-        self.update_set(sets::judged(family), None);
-    }
-
     /// Loads a property of the connection's original direction into register 1.
     pub(super) fn original(&mut self, key: u32) {
         self.expression("ct", |w| {
@@ -139,7 +129,7 @@ impl Expressions {
     }
 
     /// Loads the address and port of the source and then of the destination, as the key of a set.
-    fn both_ends(&mut self, family: Family) {
+    pub(super) fn both_ends(&mut self, family: Family) {
         let [source_port, dest] = self.key_address(family, SOURCE);
         self.payload(source_port, TRANSPORT_HEADER, 0, 2);
         self.address(dest, family, DEST);

@@ -5,8 +5,6 @@ mod inline;
 mod saving;
 mod trials;
 
-pub(crate) use inline::RuleBuilder;
-
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HELPER, TFTP_HELPER};
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
@@ -418,10 +416,13 @@ impl Expressions {
             Match::OriginalBytesTo(bytes) => self.original_bytes_to(*bytes),
             Match::LongerThan(bytes) => self.longer_than(*bytes),
             Match::DestTranslated => self.dest_translated(),
+            Match::EndsIn(family, set) => self.look_up_ends(*family, set),
+            Match::ConnectionIn { family, set, is_reversed } => self.look_up_connection(*family, set, *is_reversed),
+            Match::TransportBytes { protocol, offset, bytes } => self.transport_bytes(*protocol, *offset, bytes),
             Match::Pushed => self.pushed(),
             Match::TcpOption(number) => self.tcp_option(*number),
             Match::HasDscp(family) => self.has_dscp(*family),
-            Match::Judged(family) => self.look_up_judged(*family),
+            Match::Judged(family) => self.look_up_connection(*family, sets::judged(*family), false),
             Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
             Match::SocketUser(user) => {
                 self.meta(META_SKUID, REG_1);
@@ -594,7 +595,10 @@ impl Expressions {
             }),
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
-            Action::NoteJudged(family) => self.note_judged(*family),
+            Action::NoteJudged(family) => self.note_connection(*family, sets::judged(*family)),
+            Action::NoteConnection(family, set) => self.note_connection(*family, set),
+            Action::ForgetConnection(family, set) => self.forget_connection(*family, set),
+            Action::RenewDest(family, set) => self.renew_dest(*family, set),
             Action::NoteFlow(key, set) => self.note_flow(*key, set),
             Action::RestoreAddresses(family) => self.restore_addresses(*family),
             Action::RestorePorts => self.restore_ports(),

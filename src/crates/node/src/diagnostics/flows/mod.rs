@@ -182,7 +182,7 @@ fn take_way(flow: &mut Flow) -> Option<String> {
     match flow.ends.carrier {
         _ if flow.ends.protocol != TCP => flow.ends.carrier.eq(&FlowCarrier::Tunnel).then(|| "packets".to_owned()),
         FlowCarrier::Tunnel => Some(format!("packets, because {}", flow.reason.take()?)),
-        FlowCarrier::Tcp | FlowCarrier::Kcp => Some("proxy, because it changes nothing".to_owned()),
+        FlowCarrier::Tcp | FlowCarrier::Kcp => Some("proxy, because it has sent in bulk and got early ACKs".to_owned()),
     }
 }
 

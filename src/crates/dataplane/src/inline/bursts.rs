@@ -1,0 +1,434 @@
+//! The task of a connection that has a burst in either direction, or must be reset. It moves the bytes of the streams, runs the
+//! timers, and keeps the connection's pin in the kernel.
+
+use super::{
+    Running,
+    connections::{Ending, Followed, Produced, Route, State},
+};
+use crate::{
+    buffers::{READ_BYTES, with_plain},
+    proxy::burst_header,
+    session::KcpStream,
+    shaper::SendQuota,
+    stats::Refusal,
+    stream::{Carrier, Received, receive, send},
+};
+use arctic_core::{
+    model::{Destination, Mono, PeerId, ServiceId, Transport, lock},
+    wire::{
+        inline::{ENDS_BYTES, Pin, put_ends, take_ends},
+        ip::TcpEnds,
+    },
+};
+use arctic_host::env::BoxFuture;
+use arctic_transport::inline::{
+    early_acks::{Conditions, Connection, OPENING_BYTES, Violation},
+    segment::{Head, RST, Seq},
+};
+use std::{
+    future::poll_fn,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio_util::future::FutureExt;
+
+/// How often the conditions of a burst are read again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a pin is renewed, which is well within its lease.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the task goes on trying to remove a record that the kernel still shows.
+const UNPIN_WITHIN: Duration = Duration::from_secs(5);
+/// The pause before a stream that has failed is replaced.
+const REOPEN_AFTER: Duration = Duration::from_millis(200);
+/// A peer counts as silent after this time plus one RTT. Even an idle one sends a report each second.
+const SILENT_AFTER: Duration = Duration::from_millis(1500);
+/// How long after a burst the peer's last packets may arrive.
+const TRUSTED_FOR: Duration = Duration::from_secs(3);
+
+/// The stream of the peer's burst.
+pub(super) struct Incoming {
+    stream: KcpStream,
+    /// The bytes that have arrived with the header, from the opening on.
+    early: Vec<u8>,
+    quota: Option<SendQuota>,
+}
+
+/// The stream of the local end's burst.
+struct Outgoing {
+    stream: KcpStream,
+    quota: Option<SendQuota>,
+}
+
+enum Link {
+    Opening(BoxFuture<'static, Option<Outgoing>>),
+    Open(Outgoing),
+}
+
+struct Task {
+    running: Arc<Running>,
+    followed: Arc<Followed>,
+    /// The number of the burst, and its stream.
+    outgoing: Option<(u32, Link)>,
+    incoming: Option<Box<Incoming>>,
+    conditions: Conditions,
+    checked_at: Option<Mono>,
+    /// The pin that the kernel was last given, with the time of that change and of its last renewal.
+    pin: Pin,
+    pinned_at: Mono,
+    renewed_at: Mono,
+    /// Whether the kernel has been seen to have the record that `pin` stands for, or to lack it.
+    is_confirmed: bool,
+    timer: std::pin::Pin<Box<Sleep>>,
+}
+
+/// How a connection's bytes in one direction are limited and scheduled.
+struct Placement {
+    service: ServiceId,
+    has_local_client: bool,
+}
+
+impl Running {
+    /// Makes a connection's task run, and starts one if it has none.
+    pub(super) fn wake(self: &Arc<Self>, followed: &Arc<Followed>, state: &mut State) {
+        if let Some(task) = &state.task {
+            return task.wake_by_ref();
+        }
+
+        state.task = Some(Waker::noop().clone());
+        state.pin = state.connection.pin();
+        state.has_had_burst = true;
+        lock(&self.connections.busy).insert(followed.route.ends, followed.clone());
+        let now = self.sessions().now();
+        let mut task = Task {
+            running: self.clone(),
+            followed: followed.clone(),
+            outgoing: None,
+            incoming: None,
+            conditions: Conditions { may_hold: false, is_heard: false, must_end: false, round_trip: Duration::ZERO },
+            checked_at: None,
+            pin: Pin::Free,
+            pinned_at: now,
+            renewed_at: now,
+            is_confirmed: true,
+            timer: Box::pin(sleep(CHECK_INTERVAL)),
+        };
+        let working = poll_fn(move |cx| task.poll(cx)).with_cancellation_token_owned(self.ended.clone());
+        self.source.lifecycle.spawn_background(async { _ = working.await });
+    }
+
+    /// Reads whose burst a stream carries, and hands it to that connection's task. `early` is what has followed its header.
+    pub(super) async fn accept_burst(self: Arc<Self>, mut stream: KcpStream, peer: PeerId, mut early: Vec<u8>) {
+        let opening = async {
+            while early.len() < ENDS_BYTES + OPENING_BYTES {
+                receive(&mut stream, &mut early).await.ok().filter(|received| *received == Received::Bytes)?;
+            }
+            take_ends(&mut &early[..])
+        };
+        let Ok(Some(offered)) = timeout(self.source.timing.header, opening).await else { return };
+        early.drain(..ENDS_BYTES);
+
+        // The peer keeps its bytes, and tries again. By then, it may have proven its address to a new process.
+        let now = self.sessions().now();
+        let Ok((route, known)) = self.route_arriving(now, peer, offered) else { return };
+        let Some(followed) = self.open(now, known, route).filter(|followed| followed.route.peer == peer) else {
+            return;
+        };
+
+        // Only the source peer of a service limits what arrives.
+        let placement = self.place(&route).filter(|placement| placement.has_local_client);
+        let quota = placement.map(|placement| self.source.shaper.limiters(placement.service).quota_to_source());
+        let mut state = lock(&followed.state);
+        state.incoming = Some(Box::new(Incoming { stream, early, quota }));
+        self.wake(&followed, &mut state);
+    }
+
+    /// Sets a pin with a segment that the table drops. If the table is missing, the local end ignores it as a stray reset.
+    fn write_pin(&self, ends: TcpEnds, pin: Pin) {
+        let password = u64::from_be_bytes(pin.password(self.secret));
+        let head = Head {
+            seq: Seq((password >> 32) as u32),
+            ack: Seq(password as u32),
+            flags: RST,
+            hop_limit: 1,
+            ..Head::default()
+        };
+        if let Err(e) = self.wire.write(&head.write(ends.remote, ends.local, 0), &[]) {
+            tracing::debug!("cannot set the pin of the connection with {}: {e}", ends.remote);
+        }
+    }
+
+    fn place(&self, route: &Route) -> Option<Placement> {
+        let placed = lock(&self.packets).placement(route)?;
+        Some(Placement { service: placed.service, has_local_client: placed.to_target })
+    }
+
+    async fn open_burst(self: Arc<Self>, route: Route, pause: Duration) -> Option<Outgoing> {
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let mut stream = self.sessions().driver(route.peer)?.open().await?;
+        let ticket = self.source.next_ticket.fetch_add(1, Relaxed);
+        let quota = self.place(&route).map(|placement| self.configure(&stream, &route, &placement, ticket));
+
+        let mut start = burst_header(ticket).encode();
+        put_ends(&mut start, route.offered_ends());
+        send(&mut stream, &start).await.ok()?;
+        Some(Outgoing { stream, quota })
+    }
+
+    /// Gives a stream the class and the transport of its connection, and returns its share of the bandwidth limit.
+    fn configure(&self, stream: &KcpStream, route: &Route, placement: &Placement, ticket: u64) -> SendQuota {
+        let Placement { service, has_local_client } = *placement;
+        let ends = route.offered_ends();
+        let (client, server) = if has_local_client { (ends.local, ends.remote) } else { (ends.remote, ends.local) };
+
+        let forwarding = self.source.forwarding.borrow().clone();
+        stream.schedule_as(
+            forwarding.classes.of_flow(service, client.ip(), Destination::tcp(server)).unwrap_or_default(),
+        );
+        if forwarding.avoids_metered(service) {
+            stream.keep_off_metered_paths();
+        }
+        if forwarding.services.get(&service).is_some_and(|known| known.transport != Transport::Kcp) {
+            stream.set_ticket(ticket);
+        }
+
+        let limiters = self.source.shaper.limiters(service);
+        if has_local_client { limiters.quota_to_target() } else { limiters.quota_to_source() }
+    }
+}
+
+fn poll_quota(quota: &mut Option<SendQuota>, cx: &mut Context<'_>) -> Poll<usize> {
+    quota.as_mut().map_or(Poll::Ready(usize::MAX), |quota| quota.poll_quota(cx))
+}
+
+/// Reads at most `wanted` bytes. The other agent never ends a stream of a burst cleanly, but drops it.
+fn poll_read<T>(
+    stream: &mut KcpStream,
+    cx: &mut Context<'_>,
+    wanted: usize,
+    take: impl FnOnce(&[u8]) -> T,
+) -> Poll<io::Result<T>> {
+    with_plain(|plain| match ready!(stream.poll_receive(cx, wanted.min(READ_BYTES), plain))? {
+        0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+        bytes => Poll::Ready(Ok(take(&plain[..bytes]))),
+    })
+}
+
+impl Outgoing {
+    /// Is ready only once the stream has failed.
+    fn poll(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
+        while poll_read(&mut self.stream, cx, READ_BYTES, |bytes| connection.handle_progress(now, bytes))?.is_ready() {}
+
+        while let Some(unwritten) = connection.unwritten() {
+            let allowed = ready!(poll_quota(&mut self.quota, cx)).min(unwritten.len());
+            let written = ready!(self.stream.poll_send(cx, &unwritten[..allowed]))?;
+            self.quota.iter_mut().for_each(|quota| quota.consume(written));
+            connection.handle_written(written);
+        }
+        Poll::Pending
+    }
+}
+
+impl Incoming {
+    /// Reads once. Is ready if that has brought anything.
+    fn poll_read(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
+        let allowed = ready!(poll_quota(&mut self.quota, cx));
+        let quota = &mut self.quota;
+        let taken = ready!(poll_read(&mut self.stream, cx, allowed, |bytes| {
+            quota.iter_mut().for_each(|quota| quota.consume(bytes.len()));
+            connection.handle_stream(now, bytes)
+        }))?;
+        Poll::Ready(taken.map_err(io::Error::other))
+    }
+
+    fn write_progress(&mut self, cx: &mut Context<'_>, connection: &mut Connection) -> io::Result<()> {
+        if let Some(progress) = connection.unwritten_progress()
+            && let Poll::Ready(written) = self.stream.poll_send(cx, progress)?
+        {
+            progress.drain(..written);
+        }
+        Ok(())
+    }
+}
+
+impl Task {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let (running, followed) = (self.running.clone(), self.followed.clone());
+        let now = running.sessions().now();
+        let doubt = running.connections.doubt();
+        let mut produced = Produced::new(&*running.wire, followed.route.ends);
+
+        let mut state = lock(&followed.state);
+        state.task.iter_mut().for_each(|waker| waker.clone_from(cx.waker()));
+        self.step(cx, now, &mut state, &mut produced);
+        state.charge();
+        state.pin = if self.is_confirmed { self.pin } else { Pin::Held };
+        let is_done = self.is_done(now, &state);
+        if is_done {
+            state.task = None;
+            state.seen_at = now;
+            state.trusted_until = now + TRUSTED_FOR;
+            lock(&running.connections.busy).remove(&followed.route.ends);
+        }
+        let due = state.connection.poll_timeout();
+        let leaving = running.leaving_of(&followed, &state, doubt);
+        drop(state);
+
+        running.with_output(|out| running.dispatch(out, leaving, produced));
+        if is_done {
+            return Poll::Ready(());
+        }
+        self.set_timer(cx, now, due);
+        Poll::Pending
+    }
+
+    fn step(&mut self, cx: &mut Context<'_>, now: Mono, state: &mut State, produced: &mut Produced<'_>) {
+        let connection = &mut state.connection;
+        if let Some(incoming) = state.incoming.take() {
+            self.start_feeding(now, incoming, connection);
+        }
+        self.poll_outgoing(cx, now, connection);
+        // An early ACK needs the record, and a feeder needs its receiver's ACKs.
+        self.keep_pin(now, connection);
+        self.check(now, connection);
+
+        let was_read = connection.wants_stream() && self.read_incoming(cx, now, connection, produced);
+        let wanted_more = connection.wants_stream();
+        if let Err(loss) = connection.poll(now, self.conditions, produced) {
+            let (local, remote) = (self.followed.route.ends.local, self.followed.route.ends.remote);
+            tracing::warn!(%local, %remote, "resetting both ends of a connection with undelivered data, because {loss}");
+        }
+        if connection.wants_stream() && (was_read || !wanted_more) {
+            cx.waker().wake_by_ref();
+        }
+
+        let is_written = self.incoming.as_mut().map(|incoming| incoming.write_progress(cx, connection).is_ok());
+        if is_written == Some(false) {
+            connection.stop_feeding(now, produced);
+        }
+        self.incoming.take_if(|_| !connection.is_feeding());
+        self.outgoing.take_if(|_| connection.burst().is_none());
+        self.keep_pin(now, connection);
+    }
+
+    fn start_feeding(&mut self, now: Mono, mut incoming: Box<Incoming>, connection: &mut Connection) {
+        let early = std::mem::take(&mut incoming.early);
+        let (opening, records) = early.split_at(OPENING_BYTES);
+        incoming.quota.iter_mut().for_each(|quota| quota.consume(records.len()));
+        let started = connection.start_feeding(now, opening).and_then(|()| connection.handle_stream(now, records));
+        self.incoming = started.inspect_err(|violation| self.refuse(violation)).is_ok().then_some(incoming);
+    }
+
+    fn refuse(&self, violation: &Violation) {
+        let peer = self.followed.route.peer;
+        self.running.source.counters.refuse(Refusal::Protocol, format_args!("stream from peer {peer}: {violation}"));
+    }
+
+    /// Returns whether the stream has brought anything.
+    fn read_incoming(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Mono,
+        connection: &mut Connection,
+        produced: &mut Produced<'_>,
+    ) -> bool {
+        let read = self.incoming.as_mut().map(|incoming| incoming.poll_read(cx, now, connection));
+        match read {
+            Some(Poll::Pending) => return false,
+            Some(Poll::Ready(Ok(()))) => return true,
+            Some(Poll::Ready(Err(e))) => e.downcast().iter().for_each(|violation| self.refuse(violation)),
+            None => {}
+        }
+        connection.stop_feeding(now, produced);
+        false
+    }
+
+    fn poll_outgoing(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) {
+        let Some(burst) = connection.burst() else { return };
+        let (running, route) = (&self.running, self.followed.route);
+        let open = |pause| Link::Opening(Box::pin(running.clone().open_burst(route, pause)));
+        self.outgoing.take_if(|(number, _)| *number != burst);
+        let (_, link) = self.outgoing.get_or_insert_with(|| (burst, open(Duration::ZERO)));
+
+        loop {
+            *link = match link {
+                Link::Opening(opening) => match opening.as_mut().poll(cx) {
+                    Poll::Pending => return,
+                    Poll::Ready(None) => open(REOPEN_AFTER),
+                    Poll::Ready(Some(outgoing)) => {
+                        connection.restart_stream();
+                        Link::Open(outgoing)
+                    }
+                },
+                Link::Open(outgoing) => match outgoing.poll(cx, now, connection) {
+                    Poll::Pending => return,
+                    Poll::Ready(_) => open(REOPEN_AFTER),
+                },
+            };
+            self.checked_at = None;
+        }
+    }
+
+    fn check(&mut self, now: Mono, connection: &Connection) {
+        if self.checked_at.is_some_and(|at| now.saturating_since(at) < CHECK_INTERVAL) {
+            return;
+        }
+        self.checked_at = Some(now);
+
+        let Running { connections, source, .. } = &*self.running;
+        let route = &self.followed.route;
+        let stream = if let Some((_, Link::Open(outgoing))) = &self.outgoing { Some(&outgoing.stream) } else { None };
+        let round_trip = stream.map(KcpStream::smoothed_round_trip).unwrap_or_default();
+        let is_ending = match lock(&connections.policy).ending {
+            Some(Ending::Reload) => connection.pin() == Pin::Held,
+            ending => ending.is_some(),
+        };
+        self.conditions = Conditions {
+            may_hold: connections.doubt().is_none() && connections.is_carried(route),
+            is_heard: stream.and_then(KcpStream::silence).is_some_and(|silence| silence < SILENT_AFTER + round_trip),
+            must_end: is_ending || !source.forwarding.borrow().peers.contains_key(&route.peer),
+            round_trip,
+        };
+    }
+
+    /// Gives the kernel the connection's pin when it has changed or needs a renewal, and reads back whether it is recorded.
+    fn keep_pin(&mut self, now: Mono, connection: &mut Connection) {
+        let pin = connection.pin();
+        let interval = if self.is_confirmed { RENEW_INTERVAL } else { CHECK_INTERVAL };
+        if pin != self.pin {
+            self.is_confirmed &= pin != Pin::Held && self.pin != Pin::Held;
+            self.pinned_at = now;
+        }
+
+        if std::mem::replace(&mut self.pin, pin) != pin || now.saturating_since(self.renewed_at) >= interval {
+            self.renewed_at = now;
+            self.running.write_pin(self.followed.route.ends, pin);
+            let is_shown = || self.running.wire.is_held(self.followed.route.ends) == (pin == Pin::Held);
+            self.is_confirmed = self.is_confirmed || is_shown();
+        }
+        if self.is_confirmed && pin == Pin::Held {
+            connection.handle_recorded();
+        }
+    }
+
+    fn is_done(&self, now: Mono, state: &State) -> bool {
+        let is_unpinned = self.is_confirmed || now.saturating_since(self.pinned_at) >= UNPIN_WITHIN;
+        state.connection.pin() == Pin::Free && is_unpinned
+    }
+
+    fn set_timer(&mut self, cx: &mut Context<'_>, now: Mono, due: Option<Mono>) {
+        let wait = due.map_or(CHECK_INTERVAL, |due| due.saturating_since(now).min(CHECK_INTERVAL));
+        let deadline = Instant::now() + wait;
+        // A timer that is already set for an earlier time only costs one more poll.
+        if self.timer.is_elapsed() || deadline < self.timer.deadline() {
+            self.timer.as_mut().reset(deadline);
+        }
+        if self.timer.as_mut().poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! The receiver's side of a burst. It feeds the stream's segments to the local end, as that one's window allows.
+//!
+//! The local end is near, so a loss is rare and cheap. The feeder then simply sends everything again from the first missing byte.
+
+use super::{
+    Outputs, Violation,
+    stream::{Progress, Record},
+    view::View,
+};
+use crate::inline::segment::{DATA_MAX_BYTES, Head, Segment, Seq};
+use arctic_core::model::Mono;
+use bytes::BytesMut;
+use std::{collections::VecDeque, time::Duration};
+
+/// The stream is read only while less than this waits for the window. The rest stays in the stream, whose flow control holds it.
+const WAITING_MAX_BYTES: usize = 64 << 10;
+/// The bounds of the bytes in flight to the local end. A loss halves the limit.
+const FLIGHT_MAX_BYTES: usize = 512 << 10;
+const FLIGHT_MIN_BYTES: usize = 4 << 10;
+const FLIGHT_STEP_BYTES: usize = 1500;
+const DUPLICATE_ACKS_MAX: u8 = 2;
+/// The first timeout outlasts a delayed ACK. Each further one is twice as long.
+const TIMEOUT_MIN: Duration = Duration::from_millis(250);
+const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
+/// After this many timeouts in a row, the packets may be too large for a link on the way, and shrink to a size that fits any.
+const TIMEOUTS_BEFORE_SHRINKING: u32 = 2;
+const SMALL_PACKET_DATA_BYTES: u16 = 1024;
+/// Progress is reported after this delay, or as soon as it is this large.
+const REPORT_DELAY: Duration = Duration::from_millis(10);
+const REPORT_BYTES: usize = 512 << 10;
+
+pub(super) struct Feeding {
+    /// The start of a record whose rest has not arrived.
+    arrived: BytesMut,
+    /// The records that the local end has not acknowledged.
+    records: VecDeque<Record>,
+    end: Seq,
+    /// The next sequence number to feed.
+    fed: Seq,
+    /// When the stream last brought anything, and when the local end last acknowledged more.
+    pub arrived_at: Mono,
+    pub moved_at: Mono,
+
+    flight_max: usize,
+    packet_data_max: u16,
+    duplicate_acks: u8,
+    /// Where the feeder was when it last went back. The duplicate ACKs that this causes show no further loss.
+    recovery_end: Option<Seq>,
+    timeouts: u32,
+    timeout_at: Option<Mono>,
+
+    /// Whether the sender has asked for an ACK, which must then reach it as a packet.
+    pub owes_answer: bool,
+    reported_ack: Seq,
+    report_at: Option<Mono>,
+    pub unwritten_progress: Vec<u8>,
+}
+
+impl Feeding {
+    /// `start` is what the receiver had acknowledged when the sender's agent opened the stream.
+    pub(super) fn begin(now: Mono, start: Seq, view: &View) -> Self {
+        Self {
+            arrived: BytesMut::new(),
+            records: VecDeque::new(),
+            end: start,
+            fed: view.local.ack,
+            arrived_at: now,
+            moved_at: now,
+            flight_max: FLIGHT_MAX_BYTES,
+            packet_data_max: u16::MAX,
+            duplicate_acks: 0,
+            recovery_end: None,
+            timeouts: 0,
+            timeout_at: None,
+            owes_answer: false,
+            reported_ack: start,
+            report_at: (view.local.ack != start).then_some(now),
+            unwritten_progress: vec![],
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    pub(super) fn bytes(&self, view: &View) -> usize {
+        self.arrived.len() + self.end.beyond(view.local.ack)
+    }
+
+    pub(super) fn wants_more(&self) -> bool {
+        self.end.beyond(self.fed) < WAITING_MAX_BYTES
+    }
+
+    pub(super) fn handle_stream(&mut self, now: Mono, bytes: &[u8], view: &mut View) -> Result<(), Violation> {
+        self.arrived.extend_from_slice(bytes);
+        self.arrived_at = now;
+        while let Some(record) = Record::split_from(&mut self.arrived) {
+            if !self.end.is_within(record.head.seq, record.end()) || record.end() == self.end {
+                return Err(Violation);
+            }
+
+            self.end = record.end();
+            view.remote.stamp = view.remote.stamp.later(record.stamp());
+            if record.end().is_after(view.local.ack) {
+                if self.records.is_empty() {
+                    self.moved_at = now;
+                }
+                self.records.push_back(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a segment of the local end, before `view` follows it. Returns whether the stream's progress says all that it does.
+    pub(super) fn handle_ack(&mut self, now: Mono, segment: &Segment<'_>, view: &View) -> bool {
+        let Head { ack, window, .. } = segment.head;
+        let is_in_flight = self.fed.is_after(ack);
+        if ack.is_after(view.local.ack) {
+            self.handle_advance(now, ack);
+        } else if segment.is_bare_ack() && is_in_flight && window <= view.local.window {
+            self.handle_duplicate(ack);
+        }
+
+        let delay = if ack.beyond(self.reported_ack) >= REPORT_BYTES { Duration::ZERO } else { REPORT_DELAY };
+        self.report_at = Some(self.report_at.map_or(now + delay, |at| at.min(now + delay)));
+        segment.is_bare_ack() && !std::mem::take(&mut self.owes_answer)
+    }
+
+    fn handle_advance(&mut self, now: Mono, ack: Seq) {
+        while let Some(record) = self.records.pop_front_if(|record| !record.end().is_after(ack)) {
+            // The ACK of a FIN ends the burst, so it must not wait.
+            self.owes_answer |= record.end() != record.data_end();
+        }
+
+        self.fed = self.fed.later(ack);
+        self.moved_at = now;
+        self.flight_max = (self.flight_max + FLIGHT_STEP_BYTES).min(FLIGHT_MAX_BYTES);
+        self.duplicate_acks = 0;
+        self.recovery_end = self.recovery_end.filter(|end| !ack.is_after(*end));
+        self.timeouts = 0;
+        self.timeout_at = None;
+    }
+
+    fn handle_duplicate(&mut self, ack: Seq) {
+        self.duplicate_acks = self.duplicate_acks.saturating_add(1);
+        if self.duplicate_acks >= DUPLICATE_ACKS_MAX && self.recovery_end.is_none() {
+            self.go_back(ack);
+        }
+    }
+
+    fn go_back(&mut self, ack: Seq) {
+        self.flight_max = (self.fed.beyond(ack) / 2).max(FLIGHT_MIN_BYTES);
+        self.recovery_end = Some(self.fed);
+        self.fed = ack;
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Mono> {
+        let report_at = self.report_at.filter(|_| self.unwritten_progress.is_empty());
+        self.timeout_at.into_iter().chain(report_at).min()
+    }
+
+    pub(super) fn poll(&mut self, now: Mono, view: &mut View, out: &mut impl Outputs) {
+        if self.timeout_at.take_if(|at| *at <= now).is_some() {
+            self.handle_timeout(view, out);
+        }
+        self.feed(now, view, out);
+        if !self.records.is_empty() {
+            self.timeout_at.get_or_insert(self.next_timeout(now));
+        }
+
+        if self.unwritten_progress.is_empty() && self.report_at.take_if(|at| *at <= now).is_some() {
+            let progress = Progress { ack: view.local.ack, window: view.local.window, stamp: view.local.stamp };
+            progress.encode(&mut self.unwritten_progress);
+            self.reported_ack = progress.ack;
+        }
+    }
+
+    fn next_timeout(&self, now: Mono) -> Mono {
+        now + TIMEOUT_MIN * (1 << self.timeouts.min(TIMEOUT_DOUBLINGS_MAX))
+    }
+
+    fn handle_timeout(&mut self, view: &View, out: &mut impl Outputs) {
+        self.timeouts = self.timeouts.saturating_add(1);
+        if self.fed.is_after(view.local.ack) {
+            self.go_back(view.local.ack);
+            if self.timeouts >= TIMEOUTS_BEFORE_SHRINKING {
+                self.packet_data_max = SMALL_PACKET_DATA_BYTES;
+            }
+        }
+        // The ACK that has opened the window may have been lost.
+        if view.local.window == 0 {
+            out.deliver(&Segment::new(view.ack_for_local(view.local.ack - 1), &[]));
+        }
+    }
+
+    fn feed(&mut self, now: Mono, view: &mut View, out: &mut impl Outputs) {
+        let first = self.records.partition_point(|record| !record.end().is_after(self.fed));
+        for record in self.records.range(first..) {
+            while record.end().is_after(self.fed) {
+                let in_flight = self.fed.beyond(view.local.ack);
+                let room = view.local.edge().beyond(self.fed).min(self.flight_max.saturating_sub(in_flight));
+                let mut part = record.part(self.fed, room.min(DATA_MAX_BYTES));
+                part.head.packet_data_max = part.head.packet_data_max.min(self.packet_data_max);
+
+                // A sliver of the window is worth using only if no ACK is about to widen it.
+                let is_sliver = part.data.len() < usize::from(part.head.packet_data_max) && in_flight > 0;
+                if part.end() != record.end() && (room == 0 || is_sliver) {
+                    return;
+                }
+                if in_flight == 0 && self.recovery_end.is_none() {
+                    self.timeouts = 0;
+                    self.timeout_at = Some(now + TIMEOUT_MIN);
+                }
+
+                self.fed = part.end();
+                view.show_until(part.end());
+                out.deliver(&Segment::new(view.for_local(part.head), part.data));
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Learns from a connection's handshake and its later segments whether it may get early ACKs.
+
+use super::{stream::SCALE_MAX, view::View};
+use crate::inline::segment::{ACK, Announced, RST, SYN, Segment, Seq};
+use arctic_core::model::{Doubt, Mono};
+use std::time::Duration;
+
+/// A sender is in bulk with this many full segments in flight. That is just below the initial window of ten.
+const BULK_SEGMENTS: usize = 8;
+/// The segment size that a sender without the option uses (RFC 9293 §3.7.1), and the largest one that counts towards bulk.
+const MSS_DEFAULT: u16 = 536;
+const MSS_COUNTED_MAX: u16 = 1400;
+/// An end that acknowledges anything this quickly is near its agent.
+const NEAR: Duration = Duration::from_millis(10);
+/// The initial hop limits of operating systems. A packet that still has one has passed no router.
+const INITIAL_HOP_LIMITS: [u8; 3] = [64, 128, 255];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Stage {
+    #[default]
+    Unseen,
+    Opening {
+        has_local_client: bool,
+        client: Announced,
+    },
+    Open,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Distance {
+    #[default]
+    Unknown,
+    /// The local end was shown everything before this sequence number at this time.
+    Asked(Seq, Mono),
+    Near,
+}
+
+#[derive(Default)]
+pub(super) struct Handshake {
+    stage: Stage,
+    distance: Distance,
+    is_unusual: bool,
+    mss: u16,
+}
+
+impl Handshake {
+    pub(super) fn is_open(&self) -> bool {
+        self.stage == Stage::Open
+    }
+
+    pub(super) fn doubt(&self) -> Option<Doubt> {
+        match self.stage {
+            _ if self.is_unusual => Some(Doubt::Options),
+            Stage::Unseen => Some(Doubt::Older),
+            Stage::Open if self.distance != Distance::Near => Some(Doubt::Far),
+            Stage::Opening { .. } | Stage::Open => None,
+        }
+    }
+
+    pub(super) fn bulk_bytes(&self) -> usize {
+        BULK_SEGMENTS * usize::from(self.mss.clamp(MSS_DEFAULT, MSS_COUNTED_MAX))
+    }
+
+    /// Handles a segment in either direction.
+    pub(super) fn follow(&mut self, now: Mono, segment: &Segment<'_>, is_leaving: bool, view: &mut View) {
+        let head = &segment.head;
+        if head.has(RST) {
+            return;
+        }
+        if head.has(SYN) {
+            self.follow_syn(segment, is_leaving, view);
+        } else if self.is_open() {
+            self.is_unusual |= head.stamps.is_some() != view.has_stamps;
+        }
+        self.is_unusual |= segment.is_unusual;
+
+        self.distance = match self.distance {
+            Distance::Near => Distance::Near,
+            _ if is_leaving && INITIAL_HOP_LIMITS.contains(&head.hop_limit) => Distance::Near,
+            Distance::Asked(end, at) if is_leaving && head.ack == end && now.saturating_since(at) <= NEAR => {
+                Distance::Near
+            }
+            _ if !is_leaving && !segment.is_bare_ack() => Distance::Asked(segment.end(), now),
+            known => known,
+        };
+    }
+
+    fn follow_syn(&mut self, segment: &Segment<'_>, is_leaving: bool, view: &mut View) {
+        let Segment { head, announced, .. } = *segment;
+        let (sender, other) =
+            if is_leaving { (&mut view.local, &mut view.remote) } else { (&mut view.remote, &mut view.local) };
+        match self.stage {
+            _ if !head.has(ACK) => {
+                *self = Self {
+                    stage: Stage::Opening { has_local_client: is_leaving, client: announced },
+                    ..Self::default()
+                };
+            }
+            Stage::Opening { has_local_client, client } if has_local_client != is_leaving && head.ack == other.next => {
+                let scales = client.window_scale.zip(announced.window_scale).unwrap_or_default();
+                other.scale = scales.0.min(SCALE_MAX);
+                sender.scale = scales.1.min(SCALE_MAX);
+                other.ack = segment.end();
+                other.window >>= other.scale;
+                view.has_stamps = head.stamps.is_some();
+                self.mss = client.mss.min(announced.mss).unwrap_or(MSS_DEFAULT);
+                self.stage = Stage::Open;
+            }
+            _ => return,
+        }
+
+        sender.follow(&head);
+        sender.next = segment.end();
+        // The window of a SYN is not scaled.
+        if head.has(ACK) {
+            sender.window >>= sender.scale;
+        }
+        self.is_unusual |= !segment.data.is_empty();
+    }
+}

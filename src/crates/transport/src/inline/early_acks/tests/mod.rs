@@ -1,0 +1,279 @@
+//! Runs early ACKs between two model TCP ends.
+
+mod world;
+
+use super::{
+    Connection, Loss, SILENCE_MAX, STALL_MAX,
+    model::{Behaviour, State},
+};
+use crate::inline::segment::Seq;
+use arctic_core::{
+    model::{Doubt, Rng},
+    wire::inline::Pin,
+};
+use std::time::Duration;
+use world::World;
+
+const SECOND: Duration = Duration::from_secs(1);
+const DELAY: Duration = Duration::from_millis(75);
+const CLIENT: usize = 0;
+const SERVER: usize = 1;
+const STOCK: Behaviour = Behaviour {
+    initial_seq: Seq(u32::MAX - 100_000),
+    buffer_bytes: 64_000,
+    window_scale: 7,
+    congestion_window: 10_000,
+    segment_bytes: 5000,
+};
+
+fn rng(seed: u64) -> Rng {
+    let mut bytes = [0; 32];
+    bytes[..8].copy_from_slice(&seed.to_le_bytes());
+    Rng::from_seed(bytes)
+}
+
+/// Returns a world in which the client is about to send this much.
+fn upload(bytes: usize) -> World {
+    let mut world = World::new(rng(0), [STOCK; 2], DELAY);
+    world.hosts[CLIENT].end.written = bytes;
+    world
+}
+
+/// Returns a world in which the client believes an upload delivered that the server has not begun to read.
+fn stalled_upload() -> World {
+    let mut world = upload(300_000);
+    world.hosts[SERVER].reads = 0;
+    world.run_for(SECOND);
+    assert_eq!(world.hosts[CLIENT].end.acknowledged, 300_000);
+    assert!(world.hosts[SERVER].end.received <= STOCK.buffer_bytes);
+    world
+}
+
+fn is_free(world: &World) -> bool {
+    (0..2).all(|at| world.pin(at) == Pin::Free && !world.hosts[at].is_recorded)
+}
+
+fn is_complete(world: &World) -> bool {
+    world.hosts.iter().all(|host| host.end.has_read_all() && host.end.is_fin_acknowledged())
+}
+
+fn is_reset(world: &World) -> bool {
+    world.hosts.iter().all(|host| host.end.state == State::Reset)
+}
+
+// accepts: 126-1
+#[test]
+fn a_transfer_takes_one_trip_after_the_handshake_whatever_the_senders_window() {
+    let mut world = upload(200_000);
+    assert!(
+        world.run_until(3 * DELAY + Duration::from_millis(100), |world| world.hosts[SERVER].end.received == 200_000)
+    );
+}
+
+// accepts: 126-1
+#[test]
+fn small_exchanges_and_doubted_connections_get_no_early_acks() {
+    let mut world = upload(0);
+    for _ in 0..10 {
+        world.hosts.iter_mut().for_each(|host| host.end.written += 5000);
+        assert!(!world.run_until(SECOND, |world| !is_free(world)));
+    }
+    assert_eq!(world.hosts.each_ref().map(|host| (host.end.received, host.early_acks)), [(50_000, 0); 2]);
+
+    world.hosts[SERVER].agent = Some(Connection::default());
+    world.hosts[CLIENT].end.written += 1;
+    world.run_for(SECOND);
+    assert_eq!(world.hosts[CLIENT].agent.as_ref().unwrap().peer_doubt(), Some(Doubt::Older));
+    world.hosts[CLIENT].end.written += 100_000;
+    assert!(!world.run_until(5 * SECOND, |world| !is_free(world)));
+    assert_eq!(world.hosts[SERVER].end.received, 150_001);
+}
+
+// accepts: 126-1
+#[test]
+fn a_trickle_after_a_burst_returns_to_packets() {
+    let mut world = upload(200_000);
+    for _ in 0..50 {
+        world.hosts[CLIENT].end.written += 100;
+        world.run_for(Duration::from_millis(20));
+    }
+    assert!(is_free(&world));
+}
+
+// accepts: 126-1
+#[test]
+fn only_the_receiver_answers_a_keepalive_and_a_silent_one_is_reset_after_15_minutes() {
+    let mut world = stalled_upload();
+    let is_answered = |world: &mut World| {
+        let acks = world.hosts[CLIENT].end.acks;
+        world.hosts[CLIENT].end.send_keepalive(world.now);
+        assert!(!world.run_until(2 * DELAY, |world| world.hosts[CLIENT].end.acks > acks));
+        world.run_until(SECOND, |world| world.hosts[CLIENT].end.acks > acks)
+    };
+    world.run_for(SILENCE_MAX + SECOND);
+    assert!(is_answered(&mut world));
+
+    world.is_cut = true;
+    world.hosts[CLIENT].end.written += 50_000;
+    assert!(!is_answered(&mut world));
+    world.run_for(SILENCE_MAX - 10 * SECOND);
+    assert_eq!((world.hosts[CLIENT].end.acknowledged, world.hosts[CLIENT].end.state), (300_000, State::Open));
+
+    world.run_for(15 * SECOND);
+    assert_eq!((&world.hosts[CLIENT].losses[..], world.hosts[CLIENT].end.state), (&[Loss::Silence][..], State::Reset));
+    world.is_cut = false;
+    assert!(world.run_until(2 * SECOND, is_reset));
+}
+
+// accepts: 126-1
+#[test]
+fn a_reset_waits_for_the_acknowledged_bytes_unless_their_receiver_is_stuck() {
+    for reads in [500, 0] {
+        let mut world = stalled_upload();
+        world.hosts[CLIENT].end.abort(world.now);
+        world.hosts[SERVER].reads = reads;
+        assert!(world.run_until(STALL_MAX + SECOND, is_reset));
+        assert_eq!(world.hosts[SERVER].end.received == 300_000, reads > 0);
+    }
+}
+
+// accepts: 126-2
+#[test]
+fn an_idle_connection_outlasts_both_agents() {
+    let mut world = upload(200_000);
+    world.run_for(SECOND);
+    (0..2).for_each(|at| world.crash(at));
+    world.hosts.iter_mut().for_each(|host| host.end.is_closed = true);
+    assert!(world.run_until(SECOND, is_complete));
+}
+
+// accepts: 126-3
+#[test]
+fn a_stop_of_either_agent_waits_for_a_slow_reader_and_resets_a_stuck_one() {
+    for at in [CLIENT, SERVER] {
+        let mut slow = stalled_upload();
+        slow.hosts[at].is_stopping = true;
+        slow.hosts[SERVER].reads = 30;
+        assert!(slow.run_until(60 * SECOND, |world| world.hosts[at].agent.is_none()));
+        assert_eq!((slow.hosts[SERVER].end.received, slow.hosts[SERVER].end.state), (300_000, State::Open));
+
+        let mut stuck = stalled_upload();
+        stuck.hosts[at].is_stopping = true;
+        assert!(!stuck.run_until(STALL_MAX, is_reset));
+        assert!(stuck.run_until(SECOND, is_reset));
+        assert_eq!(stuck.hosts[at].losses, [Loss::Stall]);
+    }
+}
+
+// accepts: 126-4
+#[test]
+fn only_a_crash_of_the_senders_agent_loses_bytes_and_both_ends_then_get_a_reset() {
+    for at in [CLIENT, SERVER] {
+        let mut world = stalled_upload();
+        world.crash(at);
+        world.hosts[SERVER].reads = usize::MAX;
+        world.hosts.iter_mut().for_each(|host| host.end.is_closed = true);
+        world.run_for(60 * SECOND);
+        assert!(at == SERVER || world.hosts.iter().all(|host| !host.end.has_fin));
+
+        world.start(at);
+        assert!(world.run_until(
+            if at == CLIENT { 2 * SECOND } else { 30 * SECOND },
+            if at == CLIENT { is_reset } else { is_complete }
+        ));
+        assert!(world.run_until(5 * SECOND, is_free));
+    }
+}
+
+fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
+}
+
+fn any_behaviours(rng: &mut Rng) -> [Behaviour; 2] {
+    let window_scale = pick(rng, &[0, 7, 10]);
+    [(); 2].map(|()| Behaviour {
+        window_scale,
+        initial_seq: Seq(pick(rng, &[0, 1 << 31])) - rng.below(300_000) as usize,
+        buffer_bytes: pick(rng, &[16_000, 64_000, 1_000_000]),
+        congestion_window: pick(rng, &[10_000, 100_000]),
+        segment_bytes: pick(rng, &[1000, 7000, 60_000]),
+    })
+}
+
+/// Does random things to a connection, and returns whether one of them may have cost it its life.
+fn disturb(world: &mut World, rng: &mut Rng) -> bool {
+    let mut may_be_lost = false;
+    for _ in 0..rng.below(12) {
+        let at = rng.below(2) as usize;
+        let host = &mut world.hosts[at];
+        match rng.below(16) {
+            0..=5 if !host.end.is_closed => host.end.written += pick(rng, &[1, 900, 9000, 150_000, 900_000]),
+            6 => host.end.is_closed = true,
+            7 => host.reads = pick(rng, &[0, 300, 5000, usize::MAX]),
+            8 => host.may_hold ^= true,
+            9 if host.agent.is_some() => host.is_stopping = true,
+            10 => {
+                may_be_lost |= host.is_recorded;
+                world.crash(at);
+            }
+            11 | 12 => world.start(at),
+            13 => world.is_cut ^= true,
+            14 if host.end.state == State::Open => host.end.send_keepalive(world.now),
+            _ => {}
+        }
+        world.run_for(Duration::from_millis(pick(rng, &[5, 50, 200, 1000])));
+    }
+    may_be_lost
+}
+
+/// Lets two connections with the same ports run their course, and returns the number of early ACKs.
+fn run(seed: u64) -> usize {
+    let mut rng = rng(seed);
+    let delay = Duration::from_millis(pick(&mut rng, &[5, 75, 300]));
+    let mut world = World::new(rng.fork(), any_behaviours(&mut rng), delay);
+    world.path_loss = pick(&mut rng, &[0, 0, 20]);
+    world.local_loss = pick(&mut rng, &[0, 0, 5]);
+
+    for _ in 0..2 {
+        let is_open = |world: &World| world.hosts.iter().all(|host| host.end.state == State::Open);
+        assert!(
+            world.run_until(60 * SECOND, is_open),
+            "the connection does not open: {:?}",
+            world.hosts.each_ref().map(|host| (host.end.state, host.is_recorded, host.agent.is_some()))
+        );
+        let may_be_lost = disturb(&mut world, &mut rng);
+
+        world.is_cut = false;
+        for host in &mut world.hosts {
+            host.reads = host.reads.max(5000);
+            host.end.is_closed = true;
+        }
+        let is_over = |world: &World| is_complete(world) || is_reset(world);
+        for _ in 0..600 {
+            (0..2).for_each(|at| world.start(at));
+            if world.run_until(SECOND, |world| is_over(world) && is_free(world)) {
+                break;
+            }
+        }
+
+        let has_stalled = world.hosts.iter().any(|host| host.losses.contains(&Loss::Stall));
+        assert!(
+            is_complete(&world) || (is_reset(&world) && (may_be_lost || has_stalled)),
+            "the connection is stuck or lost"
+        );
+        assert!(is_free(&world), "an agent still holds something");
+        // An old segment with a new connection's sequence numbers would confuse any TCP.
+        world.run_for(4 * delay);
+        world.reconnect(any_behaviours(&mut rng));
+    }
+    world.hosts.iter().map(|host| host.early_acks).sum()
+}
+
+// accepts: 126-5
+#[test]
+fn every_byte_arrives_or_both_ends_get_a_reset() {
+    let seeds = std::env::var("EARLY_ACK_SEEDS").map_or(150, |count| count.parse().unwrap());
+    let run_named = |seed| std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| panic!("seed {seed} fails"));
+    let with_bursts = (0..seeds).filter(|seed| run_named(*seed) > 0).count();
+    assert!(with_bursts as u64 > seeds / 2, "only {with_bursts} seeds have a burst");
+}
