@@ -16,6 +16,8 @@
 //! | `dns` | a DNS server that returns each client's own address, and clients for it |
 //! | `bulk` | bulk TCP transfers with a chosen congestion control, measured at the receiver |
 //! | `transfer` | connections with both ends in hand, and the memory use of stalled readers |
+//! | `duplex` | a connection that sends in both directions to slow readers, and checks every byte |
+//! | `servers` | two inline servers at a distance, of which one has a container |
 //! | `bottleneck` | connections with a known bottleneck, such as a slow client or a bandwidth limit |
 //! | `cgroup` | a limit on the processor time of one program |
 //! | `agent` | the real `arctic agent run` and the real CLI, inside a host |
@@ -55,6 +57,7 @@ pub mod datagram;
 pub mod deadline;
 pub mod disk;
 pub mod dns;
+pub mod duplex;
 pub mod house;
 pub mod interfaces;
 pub mod lab;
@@ -64,6 +67,7 @@ pub mod office;
 pub mod preload;
 pub mod probe;
 pub mod recipe;
+pub mod servers;
 pub mod service;
 pub mod topology;
 pub mod transfer;

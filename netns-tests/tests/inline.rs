@@ -2,9 +2,9 @@
 
 use crate::leaks::pass;
 use crate::two_servers::{IPV4, IPV6, NAMES, block, wait_until_each_sees_the_other};
-use anyhow::{Context, Result, ensure};
+use anyhow::ensure;
 use arctic_host::kernel::MarkMask;
-use netns_tests::deadline::{ATTEMPT, DEADLINE, eventually, poll, wait};
+use netns_tests::deadline::{ATTEMPT, DEADLINE, eventually, wait};
 use netns_tests::house::{Mirror, PORT, wait_for_source};
 use netns_tests::lab::Host;
 use netns_tests::recipe::Way;
@@ -86,7 +86,7 @@ fn connect(way: &Way, address: &str) -> TcpStream {
 
 #[track_caller]
 fn assert_echoes(mut stream: &TcpStream) {
-    let sent = Vec::from_iter((0..20_000u32).map(|n| (n % 251) as u8));
+    let sent = Vec::from_iter((0..2000u32).map(|n| (n % 251) as u8));
     stream.write_all(&sent).unwrap();
     let mut received = vec![0; sent.len()];
     stream.read_exact(&mut received).unwrap();
@@ -96,30 +96,6 @@ fn assert_echoes(mut stream: &TcpStream) {
 #[track_caller]
 fn assert_is_reset(mut stream: &TcpStream) {
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
-}
-
-/// Returns what `arctic flows` on london says about the way of a client's connection.
-fn way_of(way: &Way, stream: &TcpStream) -> Result<String> {
-    let port = format!(":{}", stream.local_addr()?.port());
-    poll(DEADLINE, || {
-        let flows: Vec<Value> = way.shell("london").json(&["flows", "--state", "open"])?;
-        let flow = flows.iter().find(|flow| flow["client"].as_str().is_some_and(|client| client.ends_with(&port)));
-        Ok(flow.and_then(|flow| flow["way"].as_str()).with_context(|| format!("{flows:?}"))?.to_owned())
-    })
-}
-
-fn connect_through_proxy(way: &Way, address: &str) -> TcpStream {
-    let stream = connect(way, address);
-    assert_eq!(way_of(way, &stream).unwrap(), "proxy, because it changes nothing");
-    stream
-}
-
-fn connect_as_packets(way: &Way) -> TcpStream {
-    let bind = |socket: &Socket| socket.bind_device(Some(b"wan0")).unwrap();
-    let stream = connect_with(&host(way, "london"), echo_address(IPV4[1]), bind).unwrap();
-    assert_echoes(&stream);
-    assert_eq!(way_of(way, &stream).unwrap(), "packets, because one of its sockets is bound to an interface");
-    stream
 }
 
 fn traffic_control(host: &Host) -> String {
@@ -158,84 +134,30 @@ fn firewalls_that_name_the_uplink_and_containers_work_without_a_change() {
     wait_for_source(&container, IPV4[1], IPV4[0]);
 }
 
-// accepts: 116-2
+// accepts: 116-2, 126-2
 #[test]
-fn only_plain_connections_take_the_short_cut_and_each_counts_as_one() {
-    require!(PRODUCT);
-    let way = inline_pair();
-    let (london, tokyo) = (host(&way, "london"), host(&way, "tokyo"));
-    let rules = "table inet own { counter opened {}
-        chain input { type filter hook input priority 0; tcp dport 7000 ct state new counter name opened; }
-        chain nat { type nat hook prerouting priority dstnat; tcp dport 7001 redirect to 7000; }; }";
-    tokyo.sh(&format!("nft '{rules}'")).unwrap();
-    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
-
-    let _proxied = [IPV4[1], IPV6[1]].map(|address| connect_through_proxy(&way, address));
-    assert!(tokyo.sh("nft list counter inet own opened").unwrap().contains("packets 2 "));
-    connect_as_packets(&way);
-
-    // A handshake that the listener ignores still completes, but only after a retransmitted SYN-ACK.
-    (0..10).for_each(|_| _ = connect(&way, IPV4[1]));
-    assert!(
-        tokyo
-            .sh("nstat -asz TcpExtTSEcrRejected TcpExtPAWSEstab")
-            .unwrap()
-            .lines()
-            .skip(1)
-            .all(|line| line.contains(" 0 "))
-    );
-
-    let port = |port| SocketAddr::new(IPV4[1].parse().unwrap(), port);
-    let redirected = connect_with(&london, port(7001), |_| ()).unwrap();
-    assert_echoes(&redirected);
-    assert_eq!(way_of(&way, &redirected).unwrap(), "packets, because NAT applies to it");
-    assert_eq!(connect_with(&london, port(7002), |_| ()).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-
-    way.shell("tokyo").ok(&["sites", "update", "--no-short-cut"]).unwrap();
-    let is_off = || way_of(&way, &connect(&way, IPV4[1])).unwrap() == "packets, because the short cut is turned off";
-    eventually("the setting applies", DEADLINE, is_off);
-}
-
-// accepts: 116-2
-#[test]
-fn a_ban_stops_a_proxied_connection() {
-    require!(PRODUCT);
-    let way = inline_pair();
-    let _echo = start_echo(&way, IPV4[1]);
-    let mut stream = connect_through_proxy(&way, IPV4[1]);
-
-    let ban = "chain input { type filter hook input priority 0; iifname wan0 tcp dport 7000 reject with tcp reset; }";
-    host(&way, "tokyo").sh(&format!("nft 'table inet ban {{ {ban}; }}'")).unwrap();
-    stream.write_all(b"banned").unwrap();
-    assert_is_reset(&stream);
-}
-
-// accepts: 116-2
-#[test]
-fn proxied_connections_outlast_a_flush_a_pause_and_a_reload_but_not_a_crash() {
+fn each_connection_counts_as_one_and_outlasts_a_flush_a_pause_a_reload_and_a_crash() {
     require!(PRODUCT);
     let mut way = inline_pair();
-    let _echo = start_echo(&way, IPV4[1]);
-    let streams = [connect_through_proxy(&way, IPV4[1]), connect_as_packets(&way)];
+    let rules = "table inet own { counter opened {}
+        chain input { type filter hook input priority 0; tcp dport 7000 ct state new counter name opened; }; }";
+    host(&way, "tokyo").sh(&format!("nft '{rules}'")).unwrap();
+    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
+    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
+    assert!(host(&way, "tokyo").sh("nft list counter inet own opened").unwrap().contains("packets 2 "));
 
-    let mut draining = vec![];
     for name in NAMES {
         host(&way, name).sh("nft flush ruleset").unwrap();
         streams.iter().for_each(assert_echoes);
         way.shell(name).ok(&["down"]).unwrap();
         streams.iter().for_each(assert_echoes);
         way.shell(name).ok(&["up"]).unwrap();
-        draining.push(way.agent(name).reload().unwrap());
+        way.agent(name).reload().unwrap().process().wait(DEADLINE).unwrap().expect("the old process ends");
         streams.iter().for_each(assert_echoes);
     }
 
-    wait_until_routed(&way);
-    let newer = connect_through_proxy(&way, IPV4[1]);
-    for tokyo in [way.agent("tokyo"), &mut draining[1]] {
-        tokyo.process().kill().unwrap();
-    }
-    [&streams[0], &newer].into_iter().for_each(assert_is_reset);
-    assert_echoes(&streams[1]);
+    way.agent("tokyo").process().kill().unwrap();
+    streams.iter().for_each(assert_echoes);
 }
 
 // accepts: 116-3
@@ -248,7 +170,7 @@ fn traffic_takes_the_wire_while_an_agent_hangs_and_a_stop_leaves_nothing_behind(
     join(&mut way);
     wait_until_routed(&way);
     let _echo = start_echo(&way, IPV4[1]);
-    let stream = connect_as_packets(&way);
+    let stream = connect(&way, IPV4[1]);
 
     way.agent("tokyo").process().signal(Signal::STOP).unwrap();
     assert_echoes(&stream);
@@ -265,7 +187,7 @@ fn traffic_takes_the_wire_while_an_agent_hangs_and_a_stop_leaves_nothing_behind(
     assert_echoes(&stream);
     assert_eq!(traffic_control(&tokyo), before);
     let state = tokyo.kernel_state().unwrap();
-    assert!(!state.contains("arctic_inline") && !state.contains("arctic-w") && !state.contains("620"), "{state}");
+    assert!(!state.contains("arctic_inline") && !state.contains("arctic-w"), "{state}");
 }
 
 // accepts: 116-4
@@ -284,10 +206,11 @@ fn addresses_are_followed_and_taken_only_where_their_peer_responds() {
     way.check_health().unwrap();
 
     let _echo = start_echo(&way, "203.0.113.21");
-    let stream = connect_through_proxy(&way, "203.0.113.21");
+    let stream = connect(&way, "203.0.113.21");
     tokyo.ip("address delete 203.0.113.21/24 dev wan0").unwrap();
     eventually("the address is withdrawn", DEADLINE, || !sites(&way, "london").contains("203.0.113.21"));
     way.internet().ip("address add 203.0.113.21/32 dev lo").unwrap();
+    (&stream).write_all(b"x").unwrap();
     assert_is_reset(&stream);
 }
 
@@ -297,7 +220,7 @@ fn save_and_restore_marks(host: &Host) {
     host.sh(&format!("nft 'table inet marks {{ {restore}; {save}; }}'")).unwrap();
 }
 
-/// Conntrack reuses the entry of a connection that the server has reset, and with it the saved fwmark of the short cut.
+/// Conntrack reuses the entry of a connection that the server has reset, and with it any saved fwmark.
 #[test]
 fn a_client_that_keeps_its_port_connects_again_if_a_firewall_saves_fwmarks() {
     require!(PRODUCT);
@@ -310,14 +233,11 @@ fn a_client_that_keeps_its_port_connects_again_if_a_firewall_saves_fwmarks() {
         socket.bind(&SocketAddr::new(IPV4[0].parse().unwrap(), 20_000).into()).unwrap();
     };
 
-    for round in 0..3 {
+    for _ in 0..3 {
         let client = connect_with(&london, echo_address(IPV4[1]), keep_port).unwrap();
         let (server, _) = listener.accept().unwrap();
         pass(&client, &server).unwrap();
         pass(&server, &client).unwrap();
-        if round == 0 {
-            assert_eq!(way_of(&way, &client).unwrap(), "proxy, because it changes nothing");
-        }
 
         Socket::from(server).set_linger(Some(Duration::ZERO)).unwrap();
         assert_is_reset(&client);

@@ -31,6 +31,7 @@ mod diagnosis;
 mod doctor;
 mod drift;
 mod durability;
+mod early_acks;
 mod engines;
 mod every_command;
 mod exact;

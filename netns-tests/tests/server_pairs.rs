@@ -17,7 +17,7 @@ fn two_inline_servers_see_what_they_see_by_plain_routing() {
 mod slow {
     use super::*;
 
-    /// The server's firewall saves and restores the whole fwmark, and its SYN-ACK is lost after a stand-in has been tested.
+    /// The server's firewall saves and restores the whole fwmark, and its SYN-ACK is lost.
     #[test]
     fn a_saved_fwmark_does_not_keep_a_connection_from_the_wire() {
         require!(PRODUCT);

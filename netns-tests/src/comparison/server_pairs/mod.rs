@@ -2,7 +2,7 @@
 //!
 //! A seed gives their configuration (`generator`) and a `scenario`. Two copies of their `network` are built, and one gets
 //! `agents`. The `trial` sends the same `probes` in both, and watches the `uplinks` for traffic in clear. No difference is
-//! allowed, except that a proxied connection may be reset at both ends when an agent fails. The probes do not look at
+//! allowed, except that a kill may reset one of the bulk `transfers` at both ends. The probes do not look at
 //! TTLs, TCP options, segment boundaries or packet counts.
 
 mod agents;
@@ -14,6 +14,7 @@ mod plan;
 mod probes;
 mod scenario;
 mod services;
+mod transfers;
 mod trial;
 mod uplinks;
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 
-use super::agents::{Agents, Program, Subject};
+use super::agents::{Agents, Mode, Program, Subject};
 use super::flow::{Outcome, Probe, Sender};
 use super::generator::{Configuration, Settings};
 use super::network::reload_firewall;
@@ -14,6 +14,7 @@ use super::pair::{Pair, Twins};
 use super::plan::{NAMES, SIDES, other, port};
 use super::probes::*;
 use super::scenario::{Change, Outage, Scenario};
+use super::transfers::{Allowed, Transfers};
 use super::uplinks::Uplinks;
 use crate::comparison::client::Kind::{Tcp, Udp};
 use crate::comparison::pair::{alongside, in_parallel};
@@ -31,8 +32,9 @@ struct Trial<'a, 'p> {
     uplinks: Uplinks,
     /// The open flows that must travel as packets, and so go on whatever happens.
     packets: Vec<Twins<'a>>,
-    /// The open connections that may have taken the proxy.
+    /// The open connections that may have taken a proxy, which only a tunnel and the last release have.
     proxied: Vec<Twins<'a>>,
+    has_proxy: bool,
 }
 
 pub(crate) fn run<'a>(
@@ -47,20 +49,33 @@ pub(crate) fn run<'a>(
 
     pair.phase = "after `up`".into();
     let agents = Agents::set_up(pair.arctic, pair.settings, subject)?;
-    let mut trial = Trial { pair, configuration, agents, uplinks, packets: older_than_up, proxied: vec![] };
+    let has_proxy = subject.mode == Mode::HostToHost || !matches!(subject.program, Program::UnderTest);
+    let mut trial = Trial { pair, configuration, agents, uplinks, packets: older_than_up, proxied: vec![], has_proxy };
     let unopened = trial.compare_after_up()?;
     if let Program::UpgradedFrom(_) = subject.program {
         for side in [scenario.changed_side, other(scenario.changed_side)] {
             trial.upgrade(scenario.upgrade_method, side)?;
         }
     } else {
+        let transfers = trial.start_transfers()?;
         trial.change(scenario.change, scenario.changed_side)?;
+        transfers.finish(trial.pair, Allowed::Complete);
     }
+
+    let transfers = trial.start_transfers()?;
     trial.fail(scenario.outage, scenario.failed_side)?;
     // The shorter timeout of a seed that has failed would not outlast the hold-down.
-    if scenario.recovers && !trial.pair.has_failed() {
+    let recovers = scenario.recovers && !trial.pair.has_failed();
+    if recovers {
         trial.recover(scenario.outage, scenario.failed_side)?;
     }
+    let allowed = match scenario.outage {
+        Outage::Stop | Outage::Down => Allowed::Complete,
+        _ if !recovers => Allowed::Stall,
+        Outage::Kill => Allowed::ResetAtBothEnds,
+        Outage::Hang | Outage::BlockedPorts | Outage::BlockedInbound => Allowed::Complete,
+    };
+    transfers.finish(trial.pair, allowed);
 
     trial.pair.phase = "at the end".into();
     for twins in unopened {
@@ -71,6 +86,10 @@ pub(crate) fn run<'a>(
 }
 
 impl<'a> Trial<'a, '_> {
+    fn start_transfers(&self) -> Result<Transfers> {
+        if self.has_proxy { Ok(Transfers::default()) } else { Transfers::start(self.pair) }
+    }
+
     /// Returns the connection attempts that have not opened.
     fn compare_after_up(&mut self) -> Result<Vec<Twins<'a>>> {
         let pair = &*self.pair;
@@ -81,7 +100,8 @@ impl<'a> Trial<'a, '_> {
         ban_open_connections(pair)?;
 
         self.packets.extend(pair.compare("a new flow", &never_proxied(pair.settings))?);
-        self.proxied = pair.compare("a new flow", &between_servers(pair.settings, &[Tcp], &[port::OPEN]))?;
+        let plain = pair.compare("a new flow", &between_servers(pair.settings, &[Tcp], &[port::OPEN]))?;
+        if self.has_proxy { &mut self.proxied } else { &mut self.packets }.extend(plain);
         compare_accepted(pair);
 
         let unopened = compare_all(pair)?;
@@ -284,7 +304,7 @@ fn compare_new_flows(pair: &Pair) -> Result<()> {
     pair.compare("a new flow", &between_servers(pair.settings, &[Tcp, Udp], &[port::OPEN, port::CLOSED])).map(drop)
 }
 
-/// Returns flows that the proxy must not take.
+/// Returns flows that no proxy takes.
 fn never_proxied(settings: &Settings) -> Vec<Probe> {
     in_both_directions(settings, |from, to| {
         let mut senders = vec![Sender::BoundToUplink(from.side)];

@@ -110,7 +110,7 @@ pub(crate) struct Plan {
     #[arg(conflicts_with_all = ["profiles", "trace", "generated", "with", "transports", "only"])]
     #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks", "soak"])]
     pub cost: Option<Vec<String>>,
-    /// The `arctic` program of an earlier release, with which `--cost connection` also compares this build
+    /// The `arctic` program of an earlier release, with which `--cost connection` and `--cost early-acks-cost` compare this build
     #[arg(long, value_name = "PROGRAM", requires = "cost")]
     pub earlier: Option<PathBuf>,
     /// Count how often `arctic flows` names a planted bottleneck instead, on this many random links; 20 by default

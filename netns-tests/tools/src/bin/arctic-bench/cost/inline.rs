@@ -5,19 +5,16 @@
 //! london - router =WAN= router - tokyo
 //! ```
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use netns_tests::agent::{Agent, AgentSettings, Cli};
+use anyhow::Result;
 use netns_tests::bulk;
-use netns_tests::deadline::{DEADLINE, poll};
 use netns_tests::lab::{Lab, resident_kib};
+use netns_tests::servers::Servers;
 use netns_tests::service::TcpService;
-use netns_tests::topology::{CLIENT, LONDON_LAN, Profile, SERVER, TwoSites};
-use netns_tests::vendor::default_license;
+use netns_tests::topology::{LONDON_LAN, Profile, SERVER, TwoSites};
 use netns_tests::world::BULK_PORT;
-use serde_json::Value;
 
 use super::bystander::{CONNTRACK_ALONE, nanoseconds_per_packet};
 use super::exchange::{BothEnds, listen};
@@ -43,14 +40,14 @@ const MEMORY_RATIO_MAX: f64 = 1.1;
 
 /// One figure of the inline servers and of their control.
 #[derive(Default)]
-struct Compared {
-    inline: Runs,
-    control: Runs,
-    ratios: Runs,
+pub(super) struct Compared {
+    pub inline: Runs,
+    pub control: Runs,
+    pub ratios: Runs,
 }
 
 impl Compared {
-    fn add(&mut self, [inline, control]: [f64; 2]) {
+    pub(super) fn add(&mut self, [inline, control]: [f64; 2]) {
         self.inline.add(inline);
         self.control.add(control);
         self.ratios.add(inline / control);
@@ -62,18 +59,18 @@ pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let link = Link::new(profile, Subject::Flows);
     link.print_heading();
 
-    let mut pairs =
-        [Servers::start("--inline", profile, link.seed)?, Servers::start("--host-to-host", profile, link.seed)?];
+    let start = |flag| Servers::start(build_sites(profile, link.seed)?, flag, None);
+    let mut pairs = [start("--inline")?, start("--host-to-host")?];
     let bystander = compare_bystanders(&pairs[0].sites, plan)?;
     let [small, large] = compare_downloads(&pairs, plan)?;
     let gain = compare_with_plain_routing(&pairs[0].sites, &build_sites(profile, link.seed)?, plan)?;
     let mut memory = Compared::default();
-    memory.add([pairs[0].memory_mib()?, pairs[1].memory_mib()?]);
+    memory.add([memory_mib(&mut pairs[0])?, memory_mib(&mut pairs[1])?]);
 
     let rows = [
         ("ms for 10 MB", "plain routing", gain, PLAIN_RATIO_MAX),
-        ("ms for 5 MB, less one RTT if inline", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
-        ("ms for 100 MB, less one RTT if inline", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
+        ("ms for 5 MB", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
+        ("ms for 100 MB", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
         ("ns for a packet of another address", "conntrack alone", bystander, BYSTANDER_RATIO_MAX),
         ("MiB of an agent", "--host-to-host", memory, MEMORY_RATIO_MAX),
     ];
@@ -85,8 +82,7 @@ pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     Ok(())
 }
 
-/// Returns the times of the small and of the large download. An inline client's `connect` waits for the server, as by plain
-/// routing, so that RTT is subtracted.
+/// Returns the times of the small and of the large download.
 fn compare_downloads(pairs: &[Servers; 2], plan: &Plan) -> Result<[Compared; 2]> {
     let _servers = [serve_downloads(&pairs[0].sites)?, serve_downloads(&pairs[1].sites)?];
     // The first download lets the sessions measure the path.
@@ -97,7 +93,7 @@ fn compare_downloads(pairs: &[Servers; 2], plan: &Plan) -> Result<[Compared; 2]>
         for (compared, bytes, downloads) in
             [(&mut small, SMALL_BYTES, SMALL_DOWNLOADS_PER_RUN), (&mut large, LARGE_BYTES, 1)]
         {
-            let inline = download_ms(&pairs[0].sites, bytes, downloads)? - RTT.as_millis() as f64;
+            let inline = download_ms(&pairs[0].sites, bytes, downloads)?;
             compared.add([inline, download_ms(&pairs[1].sites, bytes, downloads)?]);
         }
     }
@@ -153,44 +149,7 @@ fn connect_to_router(sites: &TwoSites) -> Result<BothEnds> {
     sites.client.run(|| BothEnds::open(&listener))
 }
 
-/// The agents run on the client and the server of two sites, whose gateways are plain routers.
-struct Servers {
-    agents: [Agent; 2],
-    sites: TwoSites,
-}
-
-impl Servers {
-    fn start(flag: &str, profile: Profile, seed: u64) -> Result<Servers> {
-        let sites = build_sites(profile, seed)?;
-        let scratch = sites.lab.scratch();
-        let start = |host, name| Agent::start(host, AgentSettings::new(scratch, name));
-        let agents = [start(&sites.client, "london")?, start(&sites.server, "tokyo")?];
-        let london = Cli::new(&sites.client, &scratch.join("london-home"))?;
-        let tokyo = Cli::new(&sites.server, &scratch.join("tokyo-home"))?;
-
-        let license = default_license(scratch);
-        london.ok(&["up", "--name", "london", flag, "--license-file", &license.to_string_lossy()])?;
-        let invited: Value = london.json(&["peers", "invite"])?;
-        let invitation = invited["invitation"].as_str().context("`peers invite` returned no invitation")?;
-        tokyo.ok(&["up", "--name", "tokyo", flag, "--join", invitation])?;
-
-        wait_until_routed(&london, SERVER)?;
-        wait_until_routed(&tokyo, CLIENT)?;
-        Ok(Servers { agents, sites })
-    }
-
-    /// Returns the mean resident memory of the two agents.
-    fn memory_mib(&mut self) -> Result<f64> {
-        let processes = self.agents.each_mut().map(|agent| agent.process().pid());
-        Ok(resident_kib(&processes)? as f64 / 1024.0 / 2.0)
-    }
-}
-
-fn wait_until_routed(operator: &Cli, address: IpAddr) -> Result<()> {
-    poll(DEADLINE, || {
-        let offers: Vec<Value> = operator.json(&["sites", "list"])?;
-        let is_routed = |offer: &Value| offer["network"] == format!("{address}/32") && offer["status"] == "routed";
-        ensure!(offers.iter().any(is_routed), "{address} is not routed: {offers:?}");
-        Ok(())
-    })
+/// Returns the mean resident memory of the two agents.
+pub(super) fn memory_mib(servers: &mut Servers) -> Result<f64> {
+    Ok(resident_kib(&servers.processes())? as f64 / 1024.0 / 2.0)
 }
