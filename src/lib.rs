@@ -20,7 +20,6 @@
 //! | `arctic-api-types` | `requests`, `queries`, `responses` | The types of the HTTP API, from which its JSON and its schemas are derived. |
 //! | `arctic-store` | `services`, `peers`, `guards`, `undo`, `migrate` | The database, with the signed records and this host's own state. |
 //! | `arctic-reconcile` | `desired`, `planning`, `run`, `explain` | The reconcilers, which apply the store's contents to the kernel. |
-//! | `arctic-api-types` | `requests`, `queries`, `responses` | The API's bodies, from which their JSON and their schemas are derived. |
 //! | `arctic-node` | `process`, `cluster`, `reachability`, `apply`, `diagnostics` | The drivers, which do the I/O of the protocols and run the reconcilers. |
 //! | `arctic-api` | `endpoints`, `admission`, `handlers`, `ui` | The HTTP API and the dashboard. |
 //! | `arctic-compose` | `read`, `plan`, `steps`, `export` | Compose files and their plans. It does no I/O. |
@@ -63,6 +62,7 @@
 //! | How does `routes add` check the firewalls? | `api/src/handlers/route_check.rs` asks both peers, and `node/src/diagnostics/probe/new_route` reads and probes. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |
 //! | How does an inline server take packets from the wire? | `inline` of `arctic-dataplane` decides, and `wire` of `arctic-linux` redirects them. docs/internals/inline.md explains both. |
+//! | When is a TCP segment acknowledged early? | `inline/early_acks` of `arctic-transport` decides, and `inline/bursts.rs` of `arctic-dataplane` drives it. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/src/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
 //! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/src/cluster_policy.rs` calls. |

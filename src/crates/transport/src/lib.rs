@@ -10,7 +10,7 @@
 //! | [`congestion`] | Decides how fast a path sends. |
 //! | [`other_traffic`] | Finds the traffic of other people in an uplink's counters. |
 //! | [`iptun`] | Decides which IP packets may pass, and translates their addresses. |
-//! | [`inline`] | Decides which packets between two inline servers are carried. |
+//! | [`inline`] | Decides which packets between two inline servers are carried, and which are acknowledged early. |
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
 //! sockets or a runtime. `arctic-dataplane` drives it on a real host.

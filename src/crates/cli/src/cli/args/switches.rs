@@ -65,7 +65,7 @@ switch!(
     ShortCut,
     short_cut,
     no_short_cut,
-    "Let an inline server's TCP take the proxy where that changes nothing; --no-short-cut carries all of it as packets"
+    "Let an inline server acknowledge bulk TCP early; --no-short-cut carries all of it as plain packets"
 );
 switch!(
     FailOpen,
