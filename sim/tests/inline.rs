@@ -199,8 +199,8 @@ fn a_busy_connection_outlasts_every_way_out_of_inline() {
 
 // accepts: 126-4, 126-5
 #[test]
-fn after_a_crash_neither_end_sees_an_end_of_file_and_both_get_a_reset() {
-    twin_run("after_a_crash_neither_end_sees_an_end_of_file_and_both_get_a_reset", SEEDS, |seed| {
+fn after_a_crash_no_cut_transfer_looks_complete_and_both_ends_get_a_reset() {
+    twin_run("after_a_crash_no_cut_transfer_looks_complete_and_both_ends_get_a_reset", SEEDS, |seed| {
         let mut cluster = form(seed);
         let mut transfer = Transfer::stalled(&mut cluster);
         cluster.crash("n1");
@@ -209,6 +209,8 @@ fn after_a_crash_neither_end_sees_an_end_of_file_and_both_get_a_reset() {
 
         cluster.restart("n1");
         assert!(transfer.run_until(&mut cluster, 10 * SECOND, |end| end.state == State::Reset));
-        assert!(transfer.ends.iter().all(|end| !end.has_fin));
+        // The stream may have brought everything to n2 before the crash.
+        assert!(transfer.ends.iter().all(|end| !end.has_fin || end.received == end.written));
+        assert!(!transfer.ends[0].has_fin);
     });
 }

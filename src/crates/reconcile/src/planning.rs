@@ -188,6 +188,7 @@ fn ruleset(
         engine_answers: observed.engine_answers && !captures.is_empty(),
 
         is_target: tcp_entry::is_target(compiled),
+        is_inline: forwarding.inline.own.is_some(),
         carries_tcp_packets: forwarding.carries_tcp_packets,
         unrouted: forwarding.unrouted.clone(),
         tcp_as_packets: forwarding.tcp_as_packets.clone(),

@@ -22,7 +22,7 @@ use crate::verdicts::Verdicts;
 
 pub(crate) const TIMES: &str = "early-acks";
 pub(crate) const COSTS: &str = "early-acks-cost";
-const RATE_MBPS: u32 = 50;
+const RATE_MBPS: u64 = 50;
 const RTTS_MS: [u64; 3] = [30, 150, 600];
 const LOSS: f64 = 0.005;
 /// The size of each download on the clean and on the lossy line, and the most that its time may be of the ideal.
@@ -105,7 +105,7 @@ fn measure_line(plan: &Plan, rtt_ms: u64, loss: f64, downloads: &[(u64, f64)]) -
             }
 
             for &(bytes, ratio_max) in downloads {
-                let ideal = 2.0 * rtt.as_secs_f64() + 8.0 * bytes as f64 / (f64::from(RATE_MBPS) * 1e6);
+                let ideal = 2.0 * rtt.as_secs_f64() + 8.0 * bytes as f64 / (RATE_MBPS as f64 * 1e6);
                 let mut ratios = Runs::default();
                 for _ in 0..plan.runs {
                     let started = Instant::now();

@@ -301,6 +301,8 @@ pub struct Ruleset {
     pub has_labels: bool,
     /// Whether this host is the target of a service.
     pub is_target: bool,
+    /// Whether this host is an inline server.
+    pub is_inline: bool,
     /// Whether the kernel supports named counters.
     pub can_count: bool,
     /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
@@ -351,6 +353,7 @@ impl Default for Ruleset {
             can_count: false,
             delivery: None,
             highest_mark: 0,
+            is_inline: false,
             lost_device: None,
         }
     }

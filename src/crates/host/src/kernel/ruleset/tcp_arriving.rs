@@ -62,6 +62,11 @@ impl Ruleset {
         table.chain("to_listener", self.pass_to_listener());
     }
 
+    /// Returns whether no rule may use conntrack, which would turn it on. An inline server needs it only once it has a route too.
+    fn avoids_conntrack(&self) -> bool {
+        self.is_inline && !self.is_source() && !self.is_target && self.highest_mark == 0
+    }
+
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
         // A target peer has transparent sockets too, with which it connects from the addresses of clients.
         let carried = match self.is_source() {
@@ -72,7 +77,7 @@ impl Ruleset {
         rules![
             accept([IS_NOT_TCP], "leave packets that are not TCP to the rules of the IP tunnel"),
             carried,
-            jump([Match::NotEstablished], "first_seen"),
+            jump([if self.avoids_conntrack() { Match::Opening } else { Match::NotEstablished }], "first_seen"),
             routed.iter().map(|routed| goto([routed.clone()], "capture")),
         ]
     }
@@ -104,7 +109,11 @@ impl Ruleset {
     fn adopt(&self) -> Vec<Rule> {
         let established = self.mask.established();
         rules![
-            rule([self.is_unmarked(), self.has_own_socket()], self.carry(), "note that the proxy has this connection"),
+            (!self.avoids_conntrack()).then(|| rule(
+                [self.is_unmarked(), self.has_own_socket()],
+                self.carry(),
+                "note that the proxy has this connection"
+            )),
             self.tcp_device().map(|_| {
                 rule(
                     [Match::Unconfirmed, Match::EnteredFromOutside],

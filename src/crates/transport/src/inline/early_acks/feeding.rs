@@ -7,7 +7,7 @@ use super::{
     stream::{Progress, Record},
     view::View,
 };
-use crate::inline::segment::{DATA_MAX_BYTES, Head, Segment, Seq};
+use crate::inline::segment::{DATA_MAX_BYTES, FIN, Head, Segment, Seq};
 use arctic_core::model::Mono;
 use bytes::BytesMut;
 use std::{collections::VecDeque, time::Duration};
@@ -51,6 +51,8 @@ pub(super) struct Feeding {
 
     /// Whether the sender has asked for an ACK, which must then reach it as a packet.
     pub owes_answer: bool,
+    /// Whether the local end has acknowledged the sender's FIN.
+    pub has_finished: bool,
     reported_ack: Seq,
     report_at: Option<Mono>,
     pub unwritten_progress: Vec<u8>,
@@ -73,6 +75,7 @@ impl Feeding {
             timeouts: 0,
             timeout_at: None,
             owes_answer: false,
+            has_finished: false,
             reported_ack: start,
             report_at: (view.local.ack != start).then_some(now),
             unwritten_progress: vec![],
@@ -129,7 +132,8 @@ impl Feeding {
     fn handle_advance(&mut self, now: Mono, ack: Seq) {
         while let Some(record) = self.records.pop_front_if(|record| !record.end().is_after(ack)) {
             // The ACK of a FIN ends the burst, so it must not wait.
-            self.owes_answer |= record.end() != record.data_end();
+            self.has_finished = record.head.has(FIN);
+            self.owes_answer |= self.has_finished;
         }
 
         self.fed = self.fed.later(ack);

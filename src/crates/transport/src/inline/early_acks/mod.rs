@@ -186,6 +186,11 @@ impl Connection {
         self.own_doubt().or(self.peer_doubt).is_some() || !self.handshake.is_open()
     }
 
+    /// Forgets all about an earlier connection with the same ports.
+    fn start_over(&mut self) {
+        *self = Self { bursts: self.bursts, ..Self::default() };
+    }
+
     fn drop_bursts(&mut self) {
         self.outgoing = Outgoing::Packets;
         self.view.early = None;
@@ -208,8 +213,10 @@ impl Connection {
             // The ports are free only once the receiver has the held bytes. The sender repeats its SYN.
             return Verdict::Taken;
         }
-        if head.is_opening() {
-            *self = Self { bursts: self.bursts, ..Self::default() };
+        // A SYN-ACK may also respond to a SYN that has passed as a stray one, or has taken the wire.
+        let is_unexpected = head.has(SYN) && self.handshake.is_open() && head.ack != self.view.local.ack;
+        if head.is_opening() || (is_unexpected && self.resetting.is_none()) {
+            self.start_over();
         }
         if let Some(resetting) = &mut self.resetting {
             resetting.handle_leaving(&head, out);
@@ -226,6 +233,7 @@ impl Connection {
         }
 
         let is_reported = self.feeding.as_mut().is_some_and(|feeding| feeding.handle_ack(now, segment, &self.view));
+        self.has_finished[0] |= self.feeding.as_ref().is_some_and(|feeding| feeding.has_finished);
         let is_probe = segment.is_bare_ack() && head.seq + 1 == self.view.shown_ack();
         self.follow_local(segment, is_probe);
 
@@ -311,8 +319,9 @@ impl Connection {
             // The local end decides whether this is a stray SYN or a new connection (RFC 5961 §4.2).
             return Verdict::Pass;
         }
-        if head.is_opening() && self.burst().is_none() {
-            *self = Self { bursts: self.bursts, ..Self::default() };
+        let is_unexpected = head.has(SYN) && self.handshake.is_open() && head.ack != self.view.remote.ack;
+        if (head.is_opening() || is_unexpected) && self.burst().is_none() {
+            self.start_over();
         }
 
         self.peer_doubt = doubt;
@@ -339,7 +348,8 @@ impl Connection {
     fn follow_remote(&mut self, now: Mono, segment: &Segment<'_>) {
         let Head { ack, window, stamps, .. } = segment.head;
         let stamp = stamps.map_or(self.view.remote.stamp, |stamps| stamps.own);
-        let may_be_late = self.feeding.is_some() || now < self.stragglers_until;
+        let is_newest = stamp.is_after(self.view.remote.stamp);
+        let may_be_late = !is_newest && (self.feeding.is_some() || now < self.stragglers_until);
         match &mut self.outgoing {
             Outgoing::Burst(sending) => sending.handle_ack(now, Progress { ack, window, stamp }, &mut self.view),
             _ if may_be_late => self.view.remote.advance(ack, window, stamp),

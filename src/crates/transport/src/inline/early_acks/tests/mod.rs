@@ -12,7 +12,7 @@ use arctic_core::{
     wire::inline::Pin,
 };
 use std::time::Duration;
-use world::World;
+use world::{STEP, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DELAY: Duration = Duration::from_millis(75);
@@ -269,9 +269,27 @@ fn run(seed: u64) -> usize {
     world.hosts.iter().map(|host| host.early_acks).sum()
 }
 
+// accepts: 126-1
+#[test]
+fn a_connection_that_follows_another_on_its_ports_at_once_gets_early_acks_too() {
+    let mut world = upload(100_000);
+    for round in 1..4 {
+        world.hosts.iter_mut().for_each(|host| host.end.is_closed = true);
+        assert!(world.run_until(SECOND, is_complete), "round {round}");
+        world.reconnect([Behaviour { initial_seq: STOCK.initial_seq + round * 1_000_000, ..STOCK }; 2]);
+        world.hosts[SERVER].end.written = 100_000;
+        assert!(
+            world.run_until(4 * DELAY + 20 * STEP, |world| world.hosts[CLIENT].end.received == 100_000),
+            "round {round}"
+        );
+    }
+}
+
 // accepts: 126-5
 #[test]
 fn every_byte_arrives_or_both_ends_get_a_reset() {
+    // In this one, a late ACK of the first connection was still remembered during the second.
+    run(1447);
     let seeds = std::env::var("EARLY_ACK_SEEDS").map_or(150, |count| count.parse().unwrap());
     let run_named = |seed| std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| panic!("seed {seed} fails"));
     let with_bursts = (0..seeds).filter(|seed| run_named(*seed) > 0).count();
