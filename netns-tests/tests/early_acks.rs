@@ -227,6 +227,21 @@ fn inline_needs_no_conntrack_and_nothing_on_loopback() {
     assert!(!london.sh("tc qdisc show dev lo").unwrap().contains("clsact"));
 }
 
+#[test]
+fn a_ruleset_that_was_saved_during_a_burst_loads_and_stops_no_connection() {
+    require!(PRODUCT);
+    let servers = pair("saved");
+    let [client, server] = stalled(&servers);
+    let saved = servers.host(LONDON).sh("nft list ruleset").unwrap();
+    assert!(saved.contains(&format!(". {PORT} . ")), "{saved}");
+    (&server).read_exact(&mut vec![0; HELD_BYTES]).unwrap();
+    wait_until_nothing_is_pinned(&servers);
+
+    nft(servers.host(LONDON), &format!("flush ruleset\n{saved}"));
+    wait_until_nothing_is_pinned(&servers);
+    assert_eq!(transfer(&servers, [client, server], true).finish(), COMPLETE);
+}
+
 fn assert_outlasts(servers: &mut Servers, what: &str, disturb: impl FnOnce(&mut Servers)) {
     servers.wait_until_routed().unwrap();
     let duplex = transfer(servers, open(servers), true);

@@ -7,9 +7,10 @@
 
 use crate::support::{Namespace, in_namespace, sh};
 use arctic_core::{model::ServiceId, routing::PublicSource};
+use arctic_host::inline::WirePlan;
 use arctic_host::kernel::{
     Capture, Cause, ClosedUplink, DeliverySupport, Family, Kernel, MarkMask, PublicUplink, Ruleset, Selector, Table,
-    TcpEntry, Trace,
+    TcpEntry, Trace, inline,
     testing::{
         contract::{on_sample_host, sample_rulesets},
         gateways::{failing_closed, server, source},
@@ -138,6 +139,8 @@ fn save_and_load(check: impl Fn(&Namespace, &str, &str)) {
 #[test]
 fn the_samples_have_every_kind_of_condition_and_action() {
     let tables = samples().into_iter().flat_map(|ruleset| ruleset.program()).chain(traces());
+    // `early_acks` saves and loads this one beside a running agent.
+    let tables = tables.chain([inline::table(&WirePlan::default(), MarkMask::default(), 0)]);
     let rules = tables.flat_map(|table| table.chains).flat_map(|chain| chain.rules);
     let parts = rules.flat_map(|rule| {
         rule.matches

@@ -4,14 +4,14 @@
 use super::{
     Running,
     connections::{Ending, Followed, Produced, Route, State},
+    streams::{READY_FOR, Ready, write_start},
 };
 use crate::{
     buffers::{READ_BYTES, with_plain},
-    proxy::burst_header,
     session::KcpStream,
     shaper::SendQuota,
     stats::Refusal,
-    stream::{Carrier, Received, receive, send},
+    stream::{Carrier, Received, receive},
 };
 use arctic_core::{
     model::{Destination, Mono, PeerId, ServiceId, Transport, lock},
@@ -20,7 +20,6 @@ use arctic_core::{
         ip::TcpEnds,
     },
 };
-use arctic_host::env::BoxFuture;
 use arctic_transport::inline::{
     early_acks::{Conditions, Connection, OPENING_BYTES, Violation},
     segment::{Head, RST, Seq},
@@ -28,7 +27,7 @@ use arctic_transport::inline::{
 use std::{
     future::poll_fn,
     io,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -63,7 +62,8 @@ struct Outgoing {
 }
 
 enum Link {
-    Opening(BoxFuture<'static, Option<Outgoing>>),
+    /// There is no stream, and the next attempt is due at this time.
+    Closed(Mono),
     Open(Outgoing),
 }
 
@@ -127,7 +127,7 @@ impl Running {
             }
             take_ends(&mut &early[..])
         };
-        let Ok(Some(offered)) = timeout(self.source.timing.header, opening).await else { return };
+        let Ok(Some(offered)) = timeout(2 * READY_FOR, opening).await else { return };
         early.drain(..ENDS_BYTES);
 
         // The peer keeps its bytes, and tries again. By then, it may have proven its address to a new process.
@@ -143,6 +143,15 @@ impl Running {
         let mut state = lock(&followed.state);
         state.incoming = Some(Box::new(Incoming { stream, early, quota }));
         self.wake(&followed, &mut state);
+    }
+
+    /// Removes the records that no task owns, such as those of a saved ruleset that was loaded. They would stop their connections.
+    pub(super) fn free_stale_pins(&self) {
+        for ends in self.wire.held() {
+            if !lock(&self.connections.busy).contains_key(&ends) && !lock(&self.lost).contains(&ends) {
+                self.write_pin(ends, Pin::Free);
+            }
+        }
     }
 
     /// Sets a pin with a segment that the table drops. If the table is missing, the local end ignores it as a stray reset.
@@ -165,17 +174,13 @@ impl Running {
         Some(Placement { service: placed.service, has_local_client: placed.to_target })
     }
 
-    async fn open_burst(self: Arc<Self>, route: Route, pause: Duration) -> Option<Outgoing> {
-        if !pause.is_zero() {
-            sleep(pause).await;
-        }
-        let mut stream = self.sessions().driver(route.peer)?.open().await?;
-        let ticket = self.source.next_ticket.fetch_add(1, Relaxed);
-        let quota = self.place(&route).map(|placement| self.configure(&stream, &route, &placement, ticket));
+    fn open_burst(&self, route: &Route) -> Option<Outgoing> {
+        let Ready { mut stream, ticket, .. } = self.streams.take(&self.source, route.peer)?;
+        let quota = self.place(route).map(|placement| self.configure(&stream, route, &placement, ticket));
 
-        let mut start = burst_header(ticket).encode();
-        put_ends(&mut start, route.offered_ends());
-        send(&mut stream, &start).await.ok()?;
+        let mut ends = vec![];
+        put_ends(&mut ends, route.offered_ends());
+        write_start(&mut stream, &ends)?;
         Some(Outgoing { stream, quota })
     }
 
@@ -349,26 +354,18 @@ impl Task {
 
     fn poll_outgoing(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) {
         let Some(burst) = connection.burst() else { return };
-        let (running, route) = (&self.running, self.followed.route);
-        let open = |pause| Link::Opening(Box::pin(running.clone().open_burst(route, pause)));
         self.outgoing.take_if(|(number, _)| *number != burst);
-        let (_, link) = self.outgoing.get_or_insert_with(|| (burst, open(Duration::ZERO)));
+        let (_, link) = self.outgoing.get_or_insert((burst, Link::Closed(now)));
 
-        loop {
-            *link = match link {
-                Link::Opening(opening) => match opening.as_mut().poll(cx) {
-                    Poll::Pending => return,
-                    Poll::Ready(None) => open(REOPEN_AFTER),
-                    Poll::Ready(Some(outgoing)) => {
-                        connection.restart_stream();
-                        Link::Open(outgoing)
-                    }
-                },
-                Link::Open(outgoing) => match outgoing.poll(cx, now, connection) {
-                    Poll::Pending => return,
-                    Poll::Ready(_) => open(REOPEN_AFTER),
-                },
-            };
+        if matches!(link, Link::Closed(due) if *due <= now) {
+            *link = self.running.open_burst(&self.followed.route).map_or(Link::Closed(now + REOPEN_AFTER), Link::Open);
+            connection.restart_stream();
+            self.checked_at = None;
+        }
+        if let Link::Open(outgoing) = link
+            && outgoing.poll(cx, now, connection).is_ready()
+        {
+            *link = Link::Closed(now + REOPEN_AFTER);
             self.checked_at = None;
         }
     }

@@ -183,6 +183,8 @@ impl Running {
                 _ = tick.tick() => {}
                 _ = second.tick() => {
                     self.connections.expire(self.sessions().now());
+                    self.streams.expire(self.sessions().now());
+                    self.free_stale_pins();
                     self.handle_second();
                 }
                 () = self.news.notified() => {}

@@ -2,7 +2,7 @@
 //!
 //! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` decides
 //! which addresses are taken, `packets` moves the packets, and `flows` lists and counts them. `connections` follows the TCP
-//! connections, `segments` shows them their packets, and `bursts` drives those that get early ACKs.
+//! connections, `segments` shows them their packets, and `bursts` drives those that get early ACKs, on `streams`.
 
 mod bursts;
 mod connections;
@@ -10,6 +10,7 @@ mod control;
 mod flows;
 mod packets;
 mod segments;
+mod streams;
 
 use crate::{
     lifecycle::Phase,
@@ -64,6 +65,7 @@ struct Running {
     status: watch::Sender<InlineStatus>,
     wire: Arc<dyn Wire>,
     connections: Connections,
+    streams: streams::Streams,
     /// What the segments that set a pin prove themselves with.
     secret: [u8; 8],
     /// The connections whose held bytes an earlier process has lost, until their peer is known.
@@ -101,7 +103,9 @@ impl Inline {
     /// Takes the stream of a peer's burst. `early` is what has followed its header.
     pub(crate) fn accept_burst(&self, stream: KcpStream, peer: PeerId, early: Vec<u8>) {
         if let Some(running) = lock(&self.running).clone() {
-            self.source.lifecycle.spawn_background(running.accept_burst(stream, peer, early));
+            let ended = running.ended.clone();
+            let accepting = running.accept_burst(stream, peer, early);
+            self.source.lifecycle.spawn_background(async move { _ = ended.run_until_cancelled(accepting).await });
         }
     }
 
@@ -160,6 +164,7 @@ impl Inline {
             source: self.source.clone(),
             status: self.status.clone(),
             connections: Connections::new(self.source.sessions.budget.clone()),
+            streams: Default::default(),
             secret: rng.bytes(),
             lost: Mutex::new(wire.held()),
             ended: CancellationToken::new(),
@@ -186,7 +191,8 @@ impl Inline {
         // The kernel's state is not touched again until the last change has been completed.
         tokio::join!(serving, running.keep_applied(planned));
         *lock(&self.running) = None;
-        // The connections must not keep their streams.
+        // A stream would keep its session, and so a draining process.
+        running.streams.clear();
         running.connections.busy().iter().for_each(|followed| lock(&followed.state).incoming = None);
 
         let phase = lifecycle.phase();

@@ -98,6 +98,11 @@ impl Running {
 
     /// Returns the entry for a connection that begins. A known one stays unless its addresses have changed hands.
     pub(super) fn open(&self, now: Mono, known: Option<Arc<Followed>>, route: Route) -> Option<Arc<Followed>> {
+        let can_feed = !self.source.forwarding.borrow().earlier_peers.contains(&route.peer);
+        if can_feed && self.connections.doubt().is_none() {
+            self.streams.prepare(&self.source, route.peer);
+        }
+
         let stays = |known: &Arc<Followed>| {
             (known.route.peer, known.route.offered) == (route.peer, route.offered) || lock(&known.state).task.is_some()
         };

@@ -229,7 +229,7 @@ impl Driver {
     }
 
     /// Returns an unused stream, which keeps the current session open until it is dropped.
-    pub(super) fn hold(self: &Arc<Self>) -> Option<KcpStream> {
+    pub(crate) fn hold(self: &Arc<Self>) -> Option<KcpStream> {
         let (session, stream) = self.with_peer(|peer| {
             let session = peer.current()?;
             Some((session, peer.multiplexer(session)?.open(self.now())?))

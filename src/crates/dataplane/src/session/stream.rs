@@ -121,6 +121,12 @@ impl KcpStream {
         self.view.with_session(|session| session.streams.is_untouched(self.view.stream)) == Some(false)
     }
 
+    /// Returns whether the stream belongs to the peer's current session, and has not been reset.
+    pub(crate) fn is_usable(&self) -> bool {
+        let is_current = self.view.driver.with_peer(|peer| peer.current()) == Some(self.view.session);
+        is_current && self.view.with_session(|session| session.streams.is_reset(self.view.stream)) == Some(false)
+    }
+
     pub(crate) fn keep_off_metered_paths(&self) {
         self.view.with_session(|session| session.streams.avoid_metered(self.view.stream));
     }

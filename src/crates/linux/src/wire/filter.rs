@@ -238,7 +238,9 @@ pub(crate) fn remove_at(netlink: &Netlink, place: Place) -> Result<(), KernelErr
     ours.retain(Listed::is_our_filter);
     for filter in &ours {
         let attempted = "deleting a traffic control filter".to_owned();
-        netlink.change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, filter.handle))?;
+        unless_gone(
+            netlink.change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, filter.handle)),
+        )?;
     }
     if ours.iter().any(Listed::came_with_qdisc) { remove_qdisc_if_empty(netlink, place.link) } else { Ok(()) }
 }
@@ -250,9 +252,14 @@ fn remove_qdisc_if_empty(netlink: &Netlink, link: u32) -> Result<(), KernelError
             return Ok(());
         }
     }
-    netlink.change(libc::RTM_DELQDISC, 0, "deleting a clsact qdisc".to_owned(), |w| {
+    unless_gone(netlink.change(libc::RTM_DELQDISC, 0, "deleting a clsact qdisc".to_owned(), |w| {
         write_header(w, link, QDISC_HANDLE, QDISC_PARENT, 0);
-    })
+    }))
+}
+
+/// At a stop, the reconciler and the data plane may delete the same thing at once. Without its qdisc, the kernel says `EINVAL`.
+fn unless_gone(deleted: Result<(), KernelError>) -> Result<(), KernelError> {
+    deleted.or_else(|e| if matches!(e.errno, Some(libc::ENOENT | libc::EINVAL)) { Ok(()) } else { Err(e) })
 }
 
 /// Removes Arctic's filters from the egress of every interface. Those on the ingress of its own devices go with the devices.
