@@ -288,6 +288,16 @@ fn a_busy_connection_outlasts_leaving_inline_and_the_removal_of_the_peer() {
     });
 }
 
+// accepts: 126-3
+#[test]
+fn a_busy_connection_outlasts_its_server_leaving_the_cluster() {
+    require!(PRODUCT);
+    assert_outlasts(&mut pair("left"), "remove-self", |servers| {
+        servers.operators[TOKYO].ok(&["remove-self", "--yes"]).unwrap();
+        assert!(servers.agent(TOKYO).process().wait(DEADLINE).unwrap().is_some());
+    });
+}
+
 // accepts: 126-4
 #[test]
 fn only_a_crash_of_the_senders_agent_loses_bytes_and_both_ends_then_get_a_reset() {

@@ -68,6 +68,14 @@ pub trait Wire: Send + Sync {
     fn remove(&self);
 }
 
+/// How the agent of an inline server is about to end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Ending {
+    /// The next process can feed the peers' bursts, so only this host's own ones must drain.
+    Reload,
+    Stop,
+}
+
 /// What the data plane of an inline server is doing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InlineStatus {

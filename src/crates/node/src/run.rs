@@ -112,6 +112,9 @@ impl Node {
         } else {
             // This changes the phase only if a driver has ended. Every other reason has changed it already.
             lifecycle.handle(Event::ExitRequested(Exit::Stop));
+            if lifecycle.phase().exit() == Some(Exit::Leave) {
+                self.drain_bursts().await;
+            }
         }
         ending.cancel();
         let outcome = first.map_or(Ok(()), |ended| ended?);
@@ -126,6 +129,13 @@ impl Node {
         }
         tracing::info!("agent stopped");
         outcome
+    }
+
+    /// Delivers what an inline server has acknowledged, while its kernel state is still in place.
+    async fn drain_bursts(&self) {
+        if let Some(engines) = self.inner.shared.engines.questions() {
+            engines.drain_bursts(arctic_host::inline::Ending::Stop).await;
+        }
     }
 
     /// Waits until this agent is a member of a cluster, and then runs the background tasks that need a membership, such

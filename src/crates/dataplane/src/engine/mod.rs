@@ -8,7 +8,7 @@ use crate::{
     diagnostics::Prober,
     firewall::Firewall,
     host::Host,
-    inline::{Ending, Inline},
+    inline::Inline,
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
     proxy::{
@@ -27,7 +27,8 @@ use arctic_core::{
     model::{Finding, Findings, Rng},
     routing::Forwarding,
 };
-use arctic_host::env::{EngineSetup, InterceptPorts, TunnelState, data_plane_rng, system_seed};
+use arctic_host::env::{EngineSetup, InterceptPorts, Questions, TunnelState, data_plane_rng, system_seed};
+use arctic_host::inline::Ending;
 use arctic_linux::{listener::UplinkListener, sockets};
 use arctic_transport::{Instance, budget::Budget};
 use queries::Queries;
@@ -287,7 +288,7 @@ impl Engine {
     /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows continue.
     pub async fn retire(&self) {
         if !self.control.lifecycle().phase().is_stopping() {
-            self.drain_bursts(Ending::Reload).await;
+            self.queries().drain_bursts(Ending::Reload).await;
         }
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
@@ -338,13 +339,8 @@ impl Engine {
     /// undelivered. No new flows are accepted afterwards.
     pub(crate) async fn finish_deliveries(&self) {
         let proxied = self.source.copier.deliveries.finish(&self.control, self.source.timing.stalled_stop);
-        tokio::join!(biased; proxied, self.drain_bursts(Ending::Stop));
-    }
-
-    async fn drain_bursts(&self, ending: Ending) {
-        if let Some(inline) = self.inline.upgrade() {
-            inline.drain(ending).await;
-        }
+        let queries = self.queries();
+        tokio::join!(biased; proxied, queries.drain_bursts(Ending::Stop));
     }
 
     /// Shuts the engine down: flushes the flows whose sender has finished, resets all other flows, closes the
@@ -361,6 +357,7 @@ impl Engine {
             source: Arc::downgrade(&self.source),
             prober: Arc::downgrade(&self.prober),
             firewall: Arc::downgrade(&self.exit.firewall),
+            inline: self.inline.clone(),
             flows: self.source.counters.flows.clone(),
         }
     }

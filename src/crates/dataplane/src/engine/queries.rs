@@ -3,6 +3,7 @@
 use crate::{
     diagnostics::Prober,
     firewall::{Firewall, probe::Probe},
+    inline::Inline,
     proxy::Source,
     stats::Refusal,
 };
@@ -14,6 +15,7 @@ use arctic_host::env::{
     BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowEnds, FlowFilter, Flows, Handshakes,
     NotOpened, ObservedFlow, Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
+use arctic_host::inline::Ending;
 use arctic_waits::WaitTimes;
 use std::{
     collections::BTreeMap,
@@ -28,6 +30,7 @@ pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,
     pub firewall: Weak<Firewall>,
+    pub inline: Weak<Inline>,
     /// A strong reference to the flow table, because the usage of the last flows is collected after the engine has stopped.
     pub flows: std::sync::Arc<crate::stats::FlowTable>,
 }
@@ -151,6 +154,14 @@ impl Questions for Queries {
         if let Some(source) = self.source.upgrade() {
             source.sessions.accept_successor(stream);
         }
+    }
+
+    fn drain_bursts(&self, ending: Ending) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(inline) = self.inline.upgrade() {
+                inline.drain(ending).await;
+            }
+        })
     }
 
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>> {

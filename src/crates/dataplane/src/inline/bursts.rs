@@ -3,7 +3,7 @@
 
 use super::{
     Running,
-    connections::{Ending, Followed, Produced, Route, State},
+    connections::{Followed, Produced, Route, State},
     streams::{READY_FOR, Ready, write_start},
 };
 use crate::{
@@ -20,6 +20,7 @@ use arctic_core::{
         ip::TcpEnds,
     },
 };
+use arctic_host::inline::Ending;
 use arctic_transport::inline::{
     early_acks::{Conditions, Connection, OPENING_BYTES, Violation},
     segment::{Head, RST, Seq},
@@ -130,9 +131,10 @@ impl Running {
         let Ok(Some(offered)) = timeout(2 * READY_FOR, opening).await else { return };
         early.drain(..ENDS_BYTES);
 
-        // The peer keeps its bytes, and tries again. By then, it may have proven its address to a new process.
+        // The peer keeps its bytes, and tries again. By then, it may have proven its address to a new process, or memory may be free.
         let now = self.sessions().now();
-        let Ok((route, known)) = self.route_arriving(now, peer, offered) else { return };
+        let routed = self.route_arriving(now, peer, offered).ok().filter(|_| !self.connections.budget.is_spent());
+        let Some((route, known)) = routed else { return };
         let Some(followed) = self.open(now, known, route).filter(|followed| followed.route.peer == peer) else {
             return;
         };
@@ -387,7 +389,9 @@ impl Task {
         self.conditions = Conditions {
             may_hold: connections.doubt().is_none() && connections.is_carried(route),
             is_heard: stream.and_then(KcpStream::silence).is_some_and(|silence| silence < SILENT_AFTER + round_trip),
-            must_end: is_ending || !source.forwarding.borrow().peers.contains_key(&route.peer),
+            must_end: is_ending
+                || route.peer == source.local
+                || !source.forwarding.borrow().peers.contains_key(&route.peer),
             round_trip,
         };
     }

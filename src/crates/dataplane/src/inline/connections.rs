@@ -8,7 +8,7 @@ use arctic_core::{
         ip::TcpEnds,
     },
 };
-use arctic_host::inline::Wire;
+use arctic_host::inline::{Ending, Wire};
 use arctic_transport::{
     budget::{Budget, Share},
     inline::{
@@ -70,14 +70,6 @@ pub(super) struct State {
     pub incoming: Option<Box<Incoming>>,
 }
 
-/// How the agent is about to end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ending {
-    /// The next process can feed the peers' bursts, so only this host's own ones must drain.
-    Reload,
-    Stop,
-}
-
 /// What decides whether bursts may begin and go on.
 #[derive(Default)]
 pub(super) struct Policy {
@@ -130,6 +122,13 @@ impl Connections {
         }
         let has_room = self.budget.taken_bytes() < self.budget.total_bytes() / 4 * USED_QUARTERS_MAX;
         (policy.ending.is_some() || !has_room).then_some(Doubt::Busy)
+    }
+
+    /// Returns how the agent was ending before.
+    pub(super) fn begin_ending(&self, ending: Ending) -> Option<Ending> {
+        let policy = &mut *lock(&self.policy);
+        let latest = policy.ending.max(Some(ending));
+        std::mem::replace(&mut policy.ending, latest)
     }
 
     pub(super) fn is_carried(&self, route: &Route) -> bool {

@@ -10,7 +10,10 @@ use arctic_core::{
         ip::{TCP, UDP},
     },
 };
-use arctic_host::{env::EngineSetup, inline::WirePlan};
+use arctic_host::{
+    env::{DELIVERY_MAX, EngineSetup},
+    inline::WirePlan,
+};
 use arctic_transport::inline::neighbour::{Neighbour, TICK};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -100,8 +103,12 @@ impl Control {
             self.parting.insert(id, (now, gone.session));
         }
         self.parting.retain(|id, (since, _)| {
-            let is_needed = now.saturating_since(*since) < PARTING_FOR || busy.iter().any(|route| route.peer == *id);
-            is_needed && !is_inline(id)
+            let limit = match forwarding.peers.contains_key(id) {
+                _ if busy.iter().all(|route| route.peer != *id) => PARTING_FOR,
+                true => Duration::MAX,
+                false => DELIVERY_MAX,
+            };
+            now.saturating_since(*since) < limit && !is_inline(id)
         });
 
         let inherited = self.inherited.take();

@@ -19,15 +19,14 @@ use crate::{
     snapshots,
 };
 use arctic_core::{
-    model::{Finding, PeerId, Rng, Way, lock},
+    model::{Finding, Mono, PeerId, Rng, Way, lock},
     wire::{inline::Pin, ip::TcpEnds},
 };
 use arctic_host::{
-    env::EngineSetup,
-    inline::{InlineStatus, WIRE_CHECK, Wire, WirePlan},
+    env::{DELIVERY_MAX, EngineSetup},
+    inline::{Ending, InlineStatus, WIRE_CHECK, Wire, WirePlan},
 };
 use arctic_transport::{datagrams::Received, inline::early_acks::Connection};
-pub(crate) use connections::Ending;
 use connections::{Connections, Followed, Route};
 use control::Control;
 use packets::Packets;
@@ -48,6 +47,8 @@ const OPEN_RETRY: Duration = Duration::from_secs(5);
 /// How long the old process of a reload waits for the new one to take over the wire, and how often it looks.
 const SUCCESSOR_WITHIN: Duration = Duration::from_secs(10);
 const SUCCESSOR_POLL: Duration = Duration::from_millis(200);
+/// How long after its start an agent looks for the peer of a connection whose bytes were lost.
+const PEER_KNOWN_WITHIN: Duration = Duration::from_secs(5);
 const DRAIN_POLL: Duration = Duration::from_millis(20);
 /// The longest time that a stop waits for the bursts that the peers have begun before they knew of it.
 const GOODBYE_MAX: Duration = Duration::from_secs(2);
@@ -70,6 +71,7 @@ struct Running {
     secret: [u8; 8],
     /// The connections whose held bytes an earlier process has lost, until their peer is known.
     lost: Mutex<BTreeSet<TcpEnds>>,
+    began_at: Mono,
     /// Ends the tasks of the connections.
     ended: CancellationToken,
     control: Mutex<Control>,
@@ -112,8 +114,9 @@ impl Inline {
     /// Ends the early ACKs, and waits until the acknowledged bytes have been delivered, or given up within the limits of a stop.
     pub(crate) async fn drain(&self, ending: Ending) {
         let Some(running) = lock(&self.running).clone() else { return };
-        let earlier = lock(&running.connections.policy).ending.replace(ending);
+        let earlier = running.connections.begin_ending(ending);
         if ending == Ending::Stop && earlier != Some(ending) {
+            running.say_goodbye();
             let peers = Vec::from_iter(self.source.forwarding.borrow().inline.peers.keys().copied());
             let round_trips =
                 peers.into_iter().filter_map(|peer| running.sessions().health(peer)).map(|udp| udp.round_trip);
@@ -122,7 +125,11 @@ impl Inline {
         }
 
         let is_awaited = |followed: &Arc<Followed>| ending == Ending::Stop || lock(&followed.state).pin == Pin::Held;
-        while !running.ended.is_cancelled() && running.connections.busy().iter().any(is_awaited) {
+        let deadline = tokio::time::Instant::now() + DELIVERY_MAX;
+        while !running.ended.is_cancelled()
+            && tokio::time::Instant::now() < deadline
+            && running.connections.busy().iter().any(is_awaited)
+        {
             sleep(DRAIN_POLL).await;
         }
     }
@@ -167,6 +174,7 @@ impl Inline {
             streams: Default::default(),
             secret: rng.bytes(),
             lost: Mutex::new(wire.held()),
+            began_at: self.source.sessions.now(),
             ended: CancellationToken::new(),
             control: Mutex::new(Control::new(rng, self.own_ports.clone(), is_reload.then(|| wire.inherited()))),
             news: Notify::new(),
@@ -214,9 +222,12 @@ impl Running {
     fn reset_lost(self: &Arc<Self>, mut lost: BTreeSet<TcpEnds>) -> BTreeSet<TcpEnds> {
         lost.retain(|&ends| {
             let routed = lock(&self.packets).route_leaving(ends.local.ip(), ends.remote.ip());
+            let now = self.sessions().now();
+            // If the peer or its address has gone, only the local end can be reset.
+            let is_overdue = now.saturating_since(self.began_at) >= PEER_KNOWN_WITHIN;
+            let routed = routed.or(is_overdue.then_some((self.source.local, ends.local.ip())));
             let Some((peer, offered)) = routed.filter(|_| self.status.borrow().faults.is_some()) else { return true };
 
-            let now = self.sessions().now();
             let Some(followed) = self.connections.add(now, Route { peer, ends, offered }, Connection::lost(now)) else { return true };
             let TcpEnds { local, remote } = ends;
             tracing::warn!(%local, %remote, "resetting both ends of a connection whose undelivered data an earlier agent has lost");

@@ -163,6 +163,9 @@ impl Running {
         };
 
         let (route, known) = self.route_arriving(out.now, peer, TcpEnds { local, remote })?;
+        if segment.head.is_opening() && !lock(&self.packets).is_credible(peer, header.source) {
+            return Err(TunnelRefusal::ForbiddenSource);
+        }
         let followed = if segment.head.is_opening() { self.open(out.now, known, route) } else { known };
         let Some(followed) = followed.filter(|followed| followed.route.peer == peer) else {
             return Ok(Some((route.ends.local.ip(), Some(TcpWay::Packets(Some(Doubt::Older))))));

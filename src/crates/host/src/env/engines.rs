@@ -1,4 +1,5 @@
 use super::{BoxFuture, BoxStream, EgressWatch, Handshakes, UsageMeter, no_uplinks};
+use crate::inline::Ending;
 use crate::inline::InlineStatus;
 use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
@@ -435,6 +436,8 @@ pub trait Questions: Send + Sync + 'static {
     fn set_host_uplinks(&self, uplinks: HostUplinks);
     /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new agent process.
     fn take_next(&self, stream: BoxStream);
+    /// Ends the early ACKs of an inline server, and waits until what it has acknowledged is delivered, within the limits of a stop.
+    fn drain_bursts(&self, ending: Ending) -> BoxFuture<'_, ()>;
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
     /// Probes the IP tunnel's path MTU. Returns `None` if the peer answers no probes.

@@ -52,6 +52,11 @@ pub(crate) fn notify_main_pid(pid: u32) {
 /// as a stop may deliver data, so that only a process that hangs is killed earlier.
 pub async fn notify_stopping() {
     notify(NotifyState::Stopping);
+    extend_timeout().await;
+}
+
+/// Keeps extending systemd's timeout for a stop or a reload, for as long as a delivery may take.
+pub(crate) async fn extend_timeout() {
     let deadline = Instant::now() + DELIVERY_MAX;
     while is_supervised() && Instant::now() < deadline {
         notify(NotifyState::ExtendTimeoutUsec(STOP_EXTENSION.as_micros() as u32));

@@ -99,7 +99,10 @@ impl Supervisor {
         self.starts += 1;
         let socket = Path::new(DIRECTORY).join(format!("notify-{}", self.starts));
         let agent = Agent::spawn(&self.program, self.agents.last(), socket, self.log)?;
-        let failure = match self.agents.push_mut(agent).wait_for("READY=1", START_TIMEOUT).await {
+        // In a reload, the running agent of an inline server first delivers what it has acknowledged.
+        let within =
+            if self.agents.is_empty() { START_TIMEOUT } else { START_TIMEOUT + arctic_host::env::DELIVERY_MAX };
+        let failure = match self.agents.push_mut(agent).wait_for("READY=1", within).await {
             Ok(Heard::State) => return Ok(()),
             Ok(Heard::Exit) => io::Error::other("the agent was stopped while it started"),
             Err(e) => e,

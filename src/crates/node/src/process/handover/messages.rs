@@ -53,6 +53,9 @@ pub struct State {
     /// and is sent because the CLI of version 0.7.0 requires it.
     #[serde(default)]
     pub ending: u64,
+    /// Whether a reload waits until the agent has delivered what it has acknowledged early.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_delivering: bool,
     /// The environment variables that the agent got from systemd, and that the new process of a reload needs.
     pub of_systemd: BTreeMap<String, String>,
     /// The process IDs of the agent processes that are still draining after earlier reloads.

@@ -81,6 +81,20 @@ impl OldProcess {
         Ok(())
     }
 
+    /// Waits for a slow receiver while the agent still serves its API, which feeds the watchdog.
+    async fn drain_bursts(&self) {
+        let Some(engines) = self.engines.questions() else { return };
+        let extending = async {
+            crate::process::supervisor::extend_timeout().await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = engines.drain_bursts(arctic_host::inline::Ending::Reload) => {}
+            () = extending => {}
+        }
+    }
+
     pub(crate) async fn answer(self: Arc<Self>, stream: UnixStream) {
         let Ok(caller) = stream.peer_cred() else { return };
         if !is_root_or_own_user(caller.uid()) {
@@ -98,6 +112,7 @@ impl OldProcess {
                         self.requesters.send_modify(|count| *count += 1);
                         self.requesters.subscribe()
                     });
+                    self.drain_bursts().await;
                     self.lifecycle.handle(Event::ExitRequested(Exit::Handover));
                     self.lifecycle.wait_for(Phase::has_released).await;
                     write_message(&mut stream, &()).await
@@ -133,6 +148,8 @@ impl OldProcess {
         State {
             serves: phase == Phase::Serving || phase.is_retiring(),
             ending: 0,
+            // A request to retire changes the phase only after that delivery.
+            is_delivering: self.requesters.receiver_count() > 0 && phase.exit().is_none(),
             of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect_map(),
             retired_before: self.predecessors.still_running(),
             needs_keep_routing_lock: false,

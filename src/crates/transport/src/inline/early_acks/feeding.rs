@@ -34,7 +34,10 @@ pub(super) struct Feeding {
     arrived: BytesMut,
     /// The records that the local end has not acknowledged.
     records: VecDeque<Record>,
+    /// The memory that they take.
+    records_bytes: usize,
     end: Seq,
+    has_begun: bool,
     /// The next sequence number to feed.
     fed: Seq,
     /// When the stream last brought anything, and when the local end last acknowledged more.
@@ -64,7 +67,9 @@ impl Feeding {
         Self {
             arrived: BytesMut::new(),
             records: VecDeque::new(),
+            records_bytes: 0,
             end: start,
+            has_begun: false,
             fed: view.local.ack,
             arrived_at: now,
             moved_at: now,
@@ -86,19 +91,23 @@ impl Feeding {
         self.records.is_empty()
     }
 
-    pub(super) fn bytes(&self, view: &View) -> usize {
-        self.arrived.len() + self.end.beyond(view.local.ack)
+    pub(super) fn bytes(&self) -> usize {
+        self.arrived.len() + self.records_bytes
     }
 
     pub(super) fn wants_more(&self) -> bool {
-        self.end.beyond(self.fed) < WAITING_MAX_BYTES
+        self.end.beyond(self.fed) < WAITING_MAX_BYTES && self.records_bytes < 2 * FLIGHT_MAX_BYTES
     }
 
     pub(super) fn handle_stream(&mut self, now: Mono, bytes: &[u8], view: &mut View) -> Result<(), Violation> {
         self.arrived.extend_from_slice(bytes);
         self.arrived_at = now;
         while let Some(record) = Record::split_from(&mut self.arrived) {
-            if !self.end.is_within(record.head.seq, record.end()) || record.end() == self.end {
+            // The receiver may have acknowledged a part of the first record.
+            let is_first = !std::mem::replace(&mut self.has_begun, true);
+            let follows =
+                record.head.seq == self.end || (is_first && self.end.is_within(record.head.seq, record.end()));
+            if !follows || record.end() == self.end {
                 return Err(Violation);
             }
 
@@ -108,6 +117,7 @@ impl Feeding {
                 if self.records.is_empty() {
                     self.moved_at = now;
                 }
+                self.records_bytes += record.cost();
                 self.records.push_back(record);
             }
         }
@@ -131,6 +141,7 @@ impl Feeding {
 
     fn handle_advance(&mut self, now: Mono, ack: Seq) {
         while let Some(record) = self.records.pop_front_if(|record| !record.end().is_after(ack)) {
+            self.records_bytes -= record.cost();
             // The ACK of a FIN ends the burst, so it must not wait.
             self.has_finished = record.head.has(FIN);
             self.owes_answer |= self.has_finished;

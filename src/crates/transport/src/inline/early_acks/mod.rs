@@ -47,8 +47,6 @@ pub const STALL_MAX: Duration = Duration::from_secs(15);
 const ENDING_MAX: Duration = Duration::from_secs(290);
 /// How long after a burst a late packet may still carry an older ACK than the local end has seen.
 const STRAGGLERS_FOR: Duration = Duration::from_secs(3);
-/// A feeder with nothing to feed leaves after this time, because the other agent may have gone. If not, that opens a new stream.
-const FEEDER_IDLE_MAX: Duration = Duration::from_secs(3);
 /// The copies of a sender's last segments are dropped after this time, because their ACKs may have taken the wire.
 const COPIES_KEPT_FOR: Duration = Duration::from_secs(5);
 
@@ -169,7 +167,7 @@ impl Connection {
             Outgoing::Copied(held) => held.bytes,
             Outgoing::Burst(sending) => sending.held.bytes,
         };
-        outgoing + self.feeding.as_ref().map_or(0, |feeding| feeding.bytes(&self.view))
+        outgoing + self.feeding.as_ref().map_or(0, |feeding| feeding.bytes())
     }
 
     pub fn drop_stale_copies(&mut self, now: Mono) {
@@ -188,7 +186,7 @@ impl Connection {
 
     /// Forgets all about an earlier connection with the same ports.
     fn start_over(&mut self) {
-        *self = Self { bursts: self.bursts, ..Self::default() };
+        *self = Self { bursts: self.bursts, ending_since: self.ending_since, ..Self::default() };
     }
 
     fn drop_bursts(&mut self) {
@@ -532,7 +530,8 @@ impl Connection {
 
         if let Some(feeding) = &mut self.feeding {
             feeding.poll(now, &mut self.view, out);
-            if feeding.is_empty() && now.saturating_since(feeding.arrived_at.max(feeding.moved_at)) >= FEEDER_IDLE_MAX {
+            // The other agent may have gone. If not, it opens a new stream.
+            if feeding.is_empty() && now.saturating_since(feeding.arrived_at.max(feeding.moved_at)) >= STALL_MAX {
                 self.stop_feeding(now, out);
             }
         }
@@ -556,8 +555,9 @@ impl Connection {
 
         let since = self.ending_since?;
         let fed_at = self.feeding.as_ref().filter(|feeding| !feeding.is_empty()).map(|feeding| feeding.moved_at);
-        let moved_at = sending.map(|sending| sending.moved_at).into_iter().chain(fed_at).min()?;
-        let is_stalled = now.saturating_since(moved_at.max(since)) >= STALL_MAX;
-        (is_stalled || now.saturating_since(since) >= ENDING_MAX).then_some(Loss::Stall)
+        let moved_at = sending.map(|sending| sending.moved_at).into_iter().chain(fed_at).min();
+        let is_stalled = moved_at.is_some_and(|at| now.saturating_since(at.max(since)) >= STALL_MAX);
+        let is_late = (sending.is_some() || self.feeding.is_some()) && now.saturating_since(since) >= ENDING_MAX;
+        (is_stalled || is_late).then_some(Loss::Stall)
     }
 }

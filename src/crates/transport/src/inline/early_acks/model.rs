@@ -62,7 +62,7 @@ pub struct ModelEnd {
     pub acknowledged: usize,
     sent: usize,
     highest_sent: usize,
-    peer_window: usize,
+    pub peer_window: usize,
     timeouts: u32,
     timeout_at: Option<Mono>,
 

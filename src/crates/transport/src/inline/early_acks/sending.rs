@@ -21,6 +21,7 @@ const LINGER_MIN: Duration = Duration::from_millis(100);
 pub(super) struct Held {
     records: VecDeque<Record>,
     pub end: Seq,
+    /// The memory that the records take.
     pub bytes: usize,
     pub taken_at: Mono,
 }
@@ -50,9 +51,12 @@ impl Held {
             return None;
         }
 
-        let record = Record::of(segment);
+        let mut record = Record::of(segment);
+        if record.head.seq != self.end {
+            record = Record::of(&record.part(self.end, usize::MAX));
+        }
         self.end = record.end();
-        self.bytes += record.encoded.len();
+        self.bytes += record.cost();
         self.taken_at = now;
         self.records.push_back(record);
         self.records.back()
@@ -62,7 +66,7 @@ impl Held {
     pub(super) fn release(&mut self, ack: Seq) -> Option<Seq> {
         let mut first_stamp = None;
         while let Some(record) = self.records.pop_front_if(|record| !record.end().is_after(ack)) {
-            self.bytes -= record.encoded.len();
+            self.bytes -= record.cost();
             first_stamp.get_or_insert(record.stamp());
         }
         first_stamp
@@ -137,7 +141,7 @@ impl Sending {
         let opening = Opening { has_stamps: view.has_stamps, sender: view.local, receiver: view.remote };
         let records = self.held.records.iter().map(|record| record.encoded.clone());
         self.outbox = [opening.encode()].into_iter().chain(records).collect();
-        self.outbox_bytes = Opening::BYTES + self.held.bytes;
+        self.outbox_bytes = self.outbox.iter().map(Bytes::len).sum();
         self.partial_progress.clear();
     }
 
@@ -290,7 +294,10 @@ impl Sending {
 
         // A closed window lets the held bytes drain, and makes the sender wait without a timeout.
         let room = BACKLOG_BYTES.saturating_sub(self.outbox_bytes);
-        let edge = if conditions.may_hold { self.edge.later(self.held.end + room) } else { self.told };
+        // A sender would time out on bytes that stay unacknowledged in an open window, but it probes a closed one for ever.
+        let waits_for_reader = view.remote.window == 0 && self.held.end.is_after(self.told) && !is_bulk;
+        let edge =
+            if conditions.may_hold && !waits_for_reader { self.edge.later(self.held.end + room) } else { self.told };
         let has_closed = self.edge.is_after(edge);
         if self.is_ack_due || has_closed || edge.beyond(self.edge) >= WINDOW_STEP_BYTES {
             self.is_ack_due = false;

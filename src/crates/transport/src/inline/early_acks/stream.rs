@@ -62,6 +62,8 @@ pub(super) struct Record {
 
 impl Record {
     const HEAD_BYTES: usize = 17;
+    /// What a record takes in its queues and its allocation, besides its bytes.
+    const OVERHEAD_BYTES: usize = 128;
 
     pub(super) fn of(Segment { head, data, .. }: &Segment<'_>) -> Self {
         let mut out = Vec::with_capacity(Self::HEAD_BYTES + data.len());
@@ -99,6 +101,11 @@ impl Record {
 
     pub(super) fn data(&self) -> &[u8] {
         &self.encoded[Self::HEAD_BYTES..]
+    }
+
+    /// Returns the memory that the record takes.
+    pub(super) fn cost(&self) -> usize {
+        self.encoded.len() + Self::OVERHEAD_BYTES
     }
 
     pub(super) fn stamp(&self) -> Seq {

@@ -26,11 +26,12 @@ use std::{
     process::{Child, Command},
     time::Duration,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reload waits for the new agent to start serving. It is shorter than systemd's own reload timeout.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
+const DELIVERY_POLL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The running systemd service whose binary is about to be replaced.
@@ -151,12 +152,27 @@ pub(crate) async fn reload(globals: &Globals) -> Result<(), CliError> {
     let mut next = Command::new(&program);
     next.args(["agent", "run", "--replace", &pid.to_string()]).envs(&state.of_systemd).env_remove("WATCHDOG_PID");
     let mut next = next.spawn().map_err(|e| failed(&program, &e))?;
-    let in_time = timeout(SERVES_WITHIN, serves(&mut next)).await;
-    let served = in_time.unwrap_or_else(|_| Err(not_started("timed out waiting for the new agent to start serving")));
+    let served = tokio::select! {
+        biased;
+        served = serves(&mut next) => served,
+        () = overdue(pid) => Err(not_started("timed out waiting for the new agent to start serving")),
+    };
     if served.is_err() {
         drop(next.kill());
     }
     served
+}
+
+/// Returns when a new agent should have started. The time in which the running one delivers acknowledged data does not count.
+async fn overdue(running: u32) {
+    let mut deadline = Instant::now() + SERVES_WITHIN;
+    while Instant::now() < deadline {
+        sleep(DELIVERY_POLL).await;
+        let state = timeout(DELIVERY_POLL, async { Other::reach(running)?.state().await }).await;
+        if state.is_ok_and(|state| state.is_ok_and(|state| state.is_delivering)) {
+            deadline += DELIVERY_POLL;
+        }
+    }
 }
 
 fn not_started(why: impl Into<String>) -> CliError {

@@ -5,10 +5,11 @@ mod world;
 use super::{
     Connection, Loss, SILENCE_MAX, STALL_MAX,
     model::{Behaviour, State},
+    sending::Held,
 };
-use crate::inline::segment::Seq;
+use crate::inline::segment::{Head, Segment, Seq};
 use arctic_core::{
-    model::{Doubt, Rng},
+    model::{Doubt, Mono, Rng},
     wire::inline::Pin,
 };
 use std::time::Duration;
@@ -135,6 +136,27 @@ fn a_reset_waits_for_the_acknowledged_bytes_unless_their_receiver_is_stuck() {
         assert!(world.run_until(STALL_MAX + SECOND, is_reset));
         assert_eq!(world.hosts[SERVER].end.received == 300_000, reads > 0);
     }
+}
+
+#[test]
+fn a_sender_behind_a_paused_reader_sees_a_closed_window_and_goes_on_afterwards() {
+    let mut world = stalled_upload();
+    world.hosts[CLIENT].end.written += 100;
+    world.run_for(SECOND);
+    assert_eq!((world.hosts[CLIENT].end.acknowledged, world.hosts[CLIENT].end.peer_window), (300_000, 0));
+
+    world.hosts[SERVER].reads = usize::MAX;
+    world.hosts[CLIENT].end.written += 100;
+    assert!(world.run_until(2 * SECOND, |world| world.hosts[SERVER].end.received == 300_200));
+}
+
+#[test]
+fn overlapping_segments_take_no_more_memory_than_their_new_bytes() {
+    let mut held = Held::from(Mono::default(), Seq(0));
+    for seq in 0..100 {
+        held.take(Mono::default(), &Segment::new(Head { seq: Seq(seq), ..Head::default() }, &[0; 60_000])).unwrap();
+    }
+    assert!(held.bytes < 80_000);
 }
 
 // accepts: 126-2
