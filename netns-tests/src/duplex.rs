@@ -73,8 +73,14 @@ pub fn connect(client: &Host, source_port: u16, server: &Host, to: SocketAddr) -
     listener.listen(1)?;
     listener.set_read_timeout(Some(DEADLINE))?;
 
-    let connecting = client.run(|| bound(source_port))?;
-    connecting.connect_timeout(&to.into(), DEADLINE)?;
+    // An earlier connection keeps its ports until its last FIN has been acknowledged.
+    let connecting = poll(DEADLINE, || {
+        let connecting = client.run(|| bound(source_port))?;
+        match connecting.connect_timeout(&to.into(), DEADLINE) {
+            Err(e) if e.kind() == ErrorKind::AddrNotAvailable => Err(e.into()),
+            connected => Ok(connected.map(|()| connecting)),
+        }
+    })??;
     Ok([connecting.into(), TcpListener::from(listener).accept()?.0])
 }
 

@@ -145,6 +145,11 @@ impl ModelEnd {
         self.behaviour.buffer_bytes - (self.received - self.read)
     }
 
+    /// Returns the first sequence number beyond the receive window.
+    pub fn edge(&self) -> Seq {
+        self.expected() + self.window()
+    }
+
     fn send(&mut self, now: Mono, seq: Seq, flags: u8, bytes: usize) {
         let window = if flags & SYN == 0 { self.window() >> self.behaviour.window_scale } else { self.window() };
         // The clock wraps around a few seconds after the start.
@@ -164,7 +169,7 @@ impl ModelEnd {
     }
 
     fn acknowledge(&mut self, now: Mono) {
-        self.send(now, self.seq_at(self.highest_sent), ACK, 0);
+        self.send(now, self.seq_at(self.highest_sent.min(self.acknowledged + self.peer_window)), ACK, 0);
     }
 
     fn refuse(&mut self, head: &Head) {
@@ -200,7 +205,7 @@ impl ModelEnd {
 
     fn handle_synchronized(&mut self, now: Mono, segment: &Segment<'_>) {
         let head = &segment.head;
-        let edge = self.expected() + self.window();
+        let edge = self.edge();
         if head.has(RST) {
             if head.seq == self.expected() {
                 self.state = State::Reset;

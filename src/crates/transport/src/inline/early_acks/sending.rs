@@ -309,6 +309,7 @@ impl Sending {
     }
 
     /// Gives the connection back to its ends. What is still held was not acknowledged early, so it may travel as packets.
+    /// The sender itself repeats what lies beyond the receiver's window.
     fn end(&mut self, view: &mut View, out: &mut impl Outputs) {
         let was_shown = view.early.take().is_some();
         if was_shown {
@@ -317,8 +318,8 @@ impl Sending {
 
         for record in &self.held.records {
             let mut from = record.head.seq;
-            while record.end().is_after(from) {
-                let part = record.part(from, DATA_MAX_BYTES);
+            while record.end().is_after(from) && view.remote.edge().is_after(from) {
+                let part = record.part(from, DATA_MAX_BYTES.min(view.remote.edge().beyond(from)));
                 from = part.end();
                 out.send(&Segment::new(view.for_remote(part.head), part.data));
             }

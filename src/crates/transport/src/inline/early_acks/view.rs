@@ -88,7 +88,10 @@ impl View {
         self.for_local(Head { seq, tos: self.remote.tos, hop_limit: self.remote.hop_limit, ..Head::default() })
     }
 
+    /// Returns a bare ACK that stays within the remote end's window. Conntrack would find any other invalid, and a host with
+    /// NAT would then reset the connection.
     pub(super) fn ack_for_remote(&self, seq: Seq) -> Head {
+        let seq = if seq.is_after(self.remote.edge()) { self.remote.edge() } else { seq };
         self.for_remote(Head { seq, tos: self.local.tos, hop_limit: self.local.hop_limit, ..Head::default() })
     }
 }

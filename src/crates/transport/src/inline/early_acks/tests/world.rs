@@ -72,6 +72,8 @@ pub(super) struct Host {
     feeding_ends_at: Option<Mono>,
     inbox: VecDeque<(Mono, Message)>,
     highest_ack: Option<Seq>,
+    /// The end of the widest window that the end has announced. Conntrack finds a segment beyond it invalid.
+    widest_edge: Option<Seq>,
 }
 
 pub(super) struct World {
@@ -84,6 +86,8 @@ pub(super) struct World {
     pub is_cut: bool,
     /// Whether an agent has come or gone. Packets then take two ways, which can reorder them.
     is_disturbed: bool,
+    /// Whether late segments of an earlier connection may arrive.
+    is_reused: bool,
     rng: Rng,
 }
 
@@ -103,8 +107,9 @@ impl World {
             feeding_ends_at: None,
             inbox: VecDeque::new(),
             highest_ack: None,
+            widest_edge: None,
         });
-        Self { now, hosts, delay, path_loss: 0, local_loss: 0, is_cut: false, is_disturbed: false, rng }
+        Self { now, hosts, delay, path_loss: 0, local_loss: 0, is_cut: false, is_disturbed: false, is_reused: false, rng }
     }
 
     /// Opens a new connection with the same ports.
@@ -113,6 +118,7 @@ impl World {
             host.end = end;
             host.highest_ack = None;
         }
+        self.is_reused = true;
         self.is_disturbed = true;
     }
 
@@ -202,6 +208,11 @@ impl World {
     }
 
     fn leave(&mut self, at: usize, sent: Sent) {
+        let host = &mut self.hosts[at];
+        if !sent.head.has(RST) && !sent.head.is_opening() {
+            let edge = host.end.edge();
+            host.widest_edge = Some(host.widest_edge.map_or(edge, |widest| widest.later(edge)));
+        }
         if self.is_lost(self.local_loss) {
             return;
         }
@@ -243,6 +254,9 @@ impl World {
         if !sent.head.has(SYN | RST) && !self.is_disturbed {
             let highest = host.highest_ack.replace(sent.head.ack);
             assert!(highest.is_none_or(|highest| !highest.is_after(sent.head.ack)), "an ACK goes backwards");
+        }
+        if !sent.head.has(SYN | RST) && !self.is_reused {
+            assert!(host.widest_edge.is_none_or(|edge| !sent.head.seq.is_after(edge)), "a segment is beyond the window");
         }
 
         host.end.handle(self.now, &sent.segment());
