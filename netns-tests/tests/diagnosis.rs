@@ -211,7 +211,7 @@ fn an_agent_that_may_not_list_iptables_legacy_presumes_it_without_creating_a_tab
 #[track_caller]
 fn wait_for_finding(operator: &Cli, peer: &str) -> Value {
     let mut found = None;
-    wait("doctor reports the drop", DEADLINE, || {
+    wait(&format!("doctor reports the drop at {peer}"), DEADLINE, || {
         found = drop_findings(operator, peer).pop();
         anyhow::ensure!(found.is_some());
         Ok(())

@@ -245,7 +245,9 @@ impl Connection {
         match segment.is_bare_ack() {
             true if is_probe => sending.probe(view, out),
             true if is_reported => {}
-            true if head.seq.is_after(view.remote.edge()) => out.send(&Segment::new(view.ack_for_remote(head.seq), &[])),
+            true if head.seq.is_after(view.remote.edge()) => {
+                out.send(&Segment::new(view.ack_for_remote(head.seq), &[]))
+            }
             true => return Verdict::Pass,
             false => sending.handle_data(now, segment, view, out),
         }

@@ -19,23 +19,36 @@ pub(super) struct Resetting {
     began_at: Mono,
     due_at: Mono,
     probes_left: u8,
+    /// Conntrack lets only a SYN pass towards a server, and only a SYN-ACK towards a client. They take turns, because a SYN
+    /// right after a client's response could replace its entry, and the reset would then be invalid.
+    next_flags: u8,
+    is_answered: bool,
     pub is_peer_told: bool,
 }
 
 impl Resetting {
     pub(super) fn begin(now: Mono, is_peer_told: bool) -> Self {
-        Self { began_at: now, due_at: now, probes_left: PROBES_MAX, is_peer_told }
+        Self {
+            began_at: now,
+            due_at: now,
+            probes_left: PROBES_MAX,
+            next_flags: SYN | ACK,
+            is_answered: false,
+            is_peer_told,
+        }
     }
 
     /// Responds to a segment of the local end as a closed port would.
     pub(super) fn handle_leaving(&mut self, head: &Head, out: &mut impl Outputs) {
-        self.probes_left = 0;
-        if !head.has(RST) {
-            out.deliver(&Segment::new(
-                Head { seq: head.ack, flags: RST, hop_limit: HOP_LIMIT, ..Head::default() },
-                &[],
-            ));
+        if head.has(RST) {
+            // A firewall may have rejected only this kind of probe.
+            self.probes_left = self.probes_left.min(1);
+            return;
         }
+
+        self.probes_left = 0;
+        self.is_answered = true;
+        out.deliver(&Segment::new(Head { seq: head.ack, flags: RST, hop_limit: HOP_LIMIT, ..Head::default() }, &[]));
     }
 
     pub(super) fn poll_timeout(&self) -> Mono {
@@ -45,7 +58,8 @@ impl Resetting {
     /// Sends what is due, and returns whether nothing more can be done.
     pub(super) fn poll(&mut self, now: Mono, conditions: Conditions, out: &mut impl Outputs) -> bool {
         let patience = if conditions.must_end { LAST_WORDS_MAX } else { SILENCE_MAX };
-        if (self.probes_left == 0 && self.is_peer_told) || now.saturating_since(self.began_at) >= patience {
+        let has_probed = self.is_answered || (self.probes_left == 0 && now >= self.due_at);
+        if (has_probed && self.is_peer_told) || now.saturating_since(self.began_at) >= patience {
             return true;
         }
         if now < self.due_at {
@@ -58,10 +72,8 @@ impl Resetting {
         }
         if self.probes_left > 0 {
             self.probes_left -= 1;
-            // Conntrack lets only a SYN pass towards a server, and only a SYN-ACK towards a client.
-            for flags in [SYN | ACK, SYN] {
-                out.deliver(&Segment::new(Head { flags, hop_limit: HOP_LIMIT, ..Head::default() }, &[]));
-            }
+            out.deliver(&Segment::new(Head { flags: self.next_flags, hop_limit: HOP_LIMIT, ..Head::default() }, &[]));
+            self.next_flags ^= ACK;
         }
         false
     }

@@ -109,7 +109,17 @@ impl World {
             highest_ack: None,
             widest_edge: None,
         });
-        Self { now, hosts, delay, path_loss: 0, local_loss: 0, is_cut: false, is_disturbed: false, is_reused: false, rng }
+        Self {
+            now,
+            hosts,
+            delay,
+            path_loss: 0,
+            local_loss: 0,
+            is_cut: false,
+            is_disturbed: false,
+            is_reused: false,
+            rng,
+        }
     }
 
     /// Opens a new connection with the same ports.
@@ -256,7 +266,10 @@ impl World {
             assert!(highest.is_none_or(|highest| !highest.is_after(sent.head.ack)), "an ACK goes backwards");
         }
         if !sent.head.has(SYN | RST) && !self.is_reused {
-            assert!(host.widest_edge.is_none_or(|edge| !sent.head.seq.is_after(edge)), "a segment is beyond the window");
+            assert!(
+                host.widest_edge.is_none_or(|edge| !sent.head.seq.is_after(edge)),
+                "a segment is beyond the window"
+            );
         }
 
         host.end.handle(self.now, &sent.segment());
