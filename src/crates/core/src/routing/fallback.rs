@@ -61,6 +61,8 @@ pub struct Proofs {
 pub struct PlainRoutes {
     /// The networks that the host reaches without a default route. They are sorted, and do not overlap.
     specific: Vec<IpNet>,
+    /// The destinations of the default routes.
+    defaults: Vec<IpNet>,
     /// The addresses of the interfaces that have a default route.
     outer: Vec<IpNet>,
     /// The networks on and behind the other interfaces, even those that are down.
@@ -83,6 +85,7 @@ impl PlainRoutes {
 
         Self {
             specific: IpNet::aggregate(&specific.collect()),
+            defaults: defaults.iter().map(|route| route.network).collect(),
             outer: outer.iter().map(|(.., address)| *address).collect(),
             inner: IpNet::aggregate(&inner.collect()),
         }
@@ -135,6 +138,13 @@ impl FallbackFacts<'_> {
         let Some(dest) = route.dest_cidr else { return vec![] };
         let direct = Vec::from_iter(self.direct.iter().copied().filter(|direct| dest.contains(direct)));
         self.routes.unrouted(dest, &direct)
+    }
+
+    /// Returns whether the host has a way to find out where a route's doubtful parts would go.
+    pub fn can_examine(&self, route: &Route) -> bool {
+        self.doubtful_parts(route)
+            .iter()
+            .all(|part| self.routes.defaults.iter().any(|default| overlap(*default, *part)))
     }
 
     pub fn is_unexamined(&self, service: ServiceId, route: &Route) -> bool {
@@ -201,6 +211,26 @@ mod tests {
         for open in ["10.71.2.128/25", "192.168.7.0/24", "203.0.113.0/24", "0.0.0.0/0", "::/0"] {
             assert_eq!(unrouted(open), [], "{open}");
         }
+    }
+
+    // accepts: 125-2
+    #[test]
+    fn a_route_cannot_be_examined_without_a_default_route_of_its_family() {
+        let routes = host(&["198.51.100.10/24"], &[]);
+        let (proofs, inherited) = (Proofs::default(), Inherited::default());
+        let facts = FallbackFacts { routes: &routes, proofs: &proofs, inherited: &inherited, direct: vec![] };
+        let route = |dest: &str| Route {
+            id: 1,
+            source_cidr: None,
+            dest_cidr: dest.parse().ok(),
+            ports: Default::default(),
+            priority: 0,
+            version: 1,
+            created_at: Default::default(),
+        };
+
+        assert!(facts.can_examine(&route("10.71.2.0/24")));
+        assert!(!facts.can_examine(&route("fd71:2::/64")));
     }
 
     // accepts: 125-2

@@ -277,6 +277,10 @@ impl Fallbacks {
         for (service, route) in stored.judged_routes().filter(|(service, route)| facts.is_unexamined(service.id, route))
         {
             let candidates = stored.candidates(facts, service, route);
+            if !facts.can_examine(route) {
+                // The uplink may only be down, so the failures say nothing about where it leads.
+                continue;
+            }
             if candidates.is_empty() && !facts.doubtful_parts(route).is_empty() {
                 unprovable.insert((service.id, route.id));
             } else if candidates.iter().all(is_settled) {
