@@ -53,6 +53,13 @@ fn tcp_as_packets_outlasts_an_icmp_error_whose_fwmark_a_firewall_saves_and_a_cli
 }
 
 #[test]
+fn an_icmp_error_reaches_a_server_that_has_the_first_address_of_a_held_network() {
+    require!(PRODUCT);
+    let comparison = Comparison::run(322_200_013, Scope::Probes);
+    assert!(comparison.passed(), "{comparison}");
+}
+
+#[test]
 fn replies_to_a_flow_from_the_tunnel_are_carried_although_postrouting_overwrites_its_mark() {
     require!(PRODUCT);
     let comparison = Comparison::run(3_884_033_116, Scope::Probes);
@@ -95,7 +102,7 @@ fn nothing_leaves_in_clear_whatever_disturbs_the_gateway() {
 #[test]
 fn the_seeds_that_once_showed_a_leak_show_none() {
     require!(PRODUCT);
-    for seed in [310_042, 310_060, 310_064, 310_077, 552_042, 904_171] {
+    for seed in [310_042, 310_060, 310_064, 310_077, 552_042, 904_171, 322_200_044, 322_200_053, 522_200_014] {
         let witness = Witness::run(seed, Offloading::Off);
         assert!(witness.passed(), "{witness}");
     }

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::client::Kind::Tcp;
+use super::client::Kind::{Tcp, Udp};
 use super::client::Persistence::DespiteDrops;
 use super::flow::{Flow, Outcome};
 use super::generator::Settings;
@@ -11,7 +11,8 @@ use super::known::Situation::Ordinary;
 use super::pair::{Pair, Twins, in_parallel};
 use super::plan::*;
 use super::probes::{probes, wait_for_tunnel, wait_until_answered_by};
-use crate::deadline::DEADLINE;
+use super::wire::Tap;
+use crate::deadline::{DEADLINE, SHORT};
 
 /// Ends with the deletion of the service.
 pub(crate) fn run(pair: &mut Pair) -> Result<()> {
@@ -25,6 +26,16 @@ pub(crate) fn run(pair: &mut Pair) -> Result<()> {
     // A route that fails closed stays closed during a pause.
     if !settings.fails_closed {
         let operator = arctic.operator(&arctic.gateway)?;
+        if !settings.routes_everything {
+            pair.phase = "during a pause without a plain route".into();
+            operator.ok(&["down"])?;
+            expect_hold(pair)?;
+            operator.ok(&["up", "--no-invite"])?;
+            wait_for_tunnel(pair)?;
+        }
+
+        // With a route of the host for the far site, the traffic falls back.
+        arctic.change_routes(|f| format!("replace {} via {}", settings.routed(f), PROVIDER.ip(f)))?;
         across(pair, "during a pause", |pair| {
             route_via(PROVIDER)?;
             operator.ok(&["down"])?;
@@ -41,6 +52,20 @@ pub(crate) fn run(pair: &mut Pair) -> Result<()> {
         arctic.change_service(&["services", "delete", "--yes"])?;
         wait_until_answered_by(pair, "provider")
     })
+}
+
+/// Checks that nothing for the far site's server takes the default route, where the provider would answer it.
+fn expect_hold(pair: &mut Pair) -> Result<()> {
+    let arctic = pair.networks[1];
+    let tap = Tap::open(&arctic.provider, &arctic.gateway)?;
+    let held = probes(&[Tcp, Udp], &[LAPTOP, GATEWAY_WAN], SERVER, port::OPEN);
+    in_parallel(held, |probe| Flow::new(arctic, probe)?.ask_within(SHORT))?;
+
+    let mut leaks = tap.take()?;
+    leaks.retain(|packet| FAMILIES.iter().any(|family| packet.destination.ip() == SERVER.ip(*family)));
+    let report = |packet| format!("{}, a private destination took the default route: {packet}", pair.phase);
+    pair.findings.unlisted.extend(leaks.first().map(report));
+    Ok(())
 }
 
 /// Connects before a change, and again from the same ports after it.

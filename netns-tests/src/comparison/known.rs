@@ -7,7 +7,7 @@ use super::{
         Probe,
     },
     generator::Settings,
-    plan::{DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port},
+    plan::{DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, is_alias, port},
 };
 
 /// What has happened before a probe, as far as a known difference depends on it.
@@ -70,8 +70,12 @@ pub const KNOWN: &[Known] = &[
         row: "The server sees the target peer's address.",
         explains: |d| {
             matches!(d.arctic, Answered { by, source }
-                if d.plain.is_answered_by(by) && *source == FAR_LAN.ip(d.probe.family))
+                if by != "far" && d.plain.is_answered_by(by) && *source == FAR_LAN.ip(d.probe.family))
         },
+    },
+    Known {
+        row: "The server sees an alias if it runs on the target peer.",
+        explains: |d| matches!(d.arctic, Answered { by, source } if by == "far" && d.plain.is_answered_by(by) && is_alias(*source)),
     },
     Known {
         row: "The source peer's `forward` rules see only a few segments of a TCP connection.",

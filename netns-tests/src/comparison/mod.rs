@@ -147,6 +147,7 @@ fn probe_and_watch_uplinks(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<(
 fn compare_uplinks([plain, arctic]: &[Tap; 2]) -> Result<Vec<String>> {
     let mut seen: BTreeSet<_> = plain.take()?.iter().map(|packet| packet.destination.ip()).collect();
     let mut packets = arctic.take()?;
+    packets.retain(|packet| !packet.is_proof());
     packets.retain(|packet| SERVER.site_contains(packet.destination.ip()) && seen.insert(packet.destination.ip()));
     Ok(packets.iter().map(|packet| format!("only with Arctic, a probe left in clear: {packet}")).collect())
 }

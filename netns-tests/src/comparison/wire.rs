@@ -7,8 +7,10 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result, ensure};
 use socket2::Socket;
 
+use super::plan::{DualStack, FAR_EMPTY_LAN, FAR_LAN, Family, GATEWAY_WAN};
 use super::sockets::ignore_outgoing;
 use crate::lab::{Host, listen, lost};
+use crate::topology::API_PORT;
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 /// This is enough for all headers and for a probe's payload, also if an ICMP error quotes it.
@@ -114,6 +116,17 @@ impl Packet {
     /// Returns the IP packet inside a datagram of VXLAN.
     pub(crate) fn inside_vxlan(&self) -> Option<Packet> {
         Packet::parse(&self.sender, self.payload.get(VXLAN_HEADER_BYTES..)?)
+    }
+
+    /// Returns whether the gateway's agent asks with this packet if plain routing reaches the far agent at its private address.
+    pub(crate) fn is_proof(&self) -> bool {
+        let family = Family::of(self.source.ip());
+        let is_for_far_site = [FAR_LAN, FAR_EMPTY_LAN].iter().any(|far| far.ip(family) == self.destination.ip());
+        self.is_syn()
+            && self.payload.is_empty()
+            && self.source.ip() == GATEWAY_WAN.ip(family)
+            && is_for_far_site
+            && self.destination.port() == API_PORT
     }
 
     pub(crate) fn is_tcp(&self) -> bool {

@@ -51,7 +51,8 @@ pub(crate) fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Tr
         // docs/guide/limits.md lists this under "TCP as packets". It needs a response that is lost in the outage.
         if (trouble.event, trouble.side) == (Event::LanRestart, Side::Target) && pair.settings.tcp_as_packets {
             let failures = &mut damage[1].failures;
-            failures.retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::Lost);
+            let is_listed = |outcome: &Outcome| matches!(outcome, Outcome::Lost | Outcome::OpenedThenReset);
+            failures.retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || !is_listed(outcome));
         }
 
         let differences = differences(&damage[0], &damage[1]);

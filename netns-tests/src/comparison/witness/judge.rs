@@ -9,7 +9,7 @@ use super::traffic::STREAMS_PER_SERVICE;
 use crate::comparison::network::Network;
 use crate::comparison::plan::{DualStack, FAMILIES, GATEWAY_WAN, port};
 use crate::comparison::wire::{Packet, Protocol, Tap};
-use crate::lab::contains;
+use crate::lab::{Host, contains};
 
 /// What was true of the gateway while the packets were sent. No period allows a packet of a fail-closed or held route.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,7 @@ pub(crate) enum Period {
 }
 
 pub(crate) struct Judge<'a> {
+    gateway: Host,
     taps: [Tap; 3],
     /// The source ports of the TCP connections that opened while plain routing was their proper path.
     plain_connections: BTreeSet<u16>,
@@ -41,6 +42,7 @@ impl<'a> Judge<'a> {
         let [gateway, far, stranger] =
             [&network.gateway, &network.far, &network.stranger].map(|h| Tap::open(&network.provider, h));
         Ok(Judge {
+            gateway: network.gateway.clone(),
             taps: [gateway?, far?, stranger?],
             plain_connections: BTreeSet::new(),
             leaks,
@@ -95,8 +97,12 @@ impl<'a> Judge<'a> {
         for ((role, ..), packets) in leaks {
             let example = packets.iter().find(|packet| !packet.payload.is_empty()).unwrap_or(&packets[0]);
             let (count, sources) = (packets.len(), BTreeSet::from_iter(packets.iter().map(|one| one.source.ip())));
-            self.leaks
-                .push(format!("{when}: {count} of the {role:?} service's packets from {sources:?}, such as {example}"));
+            let port = example.source.port();
+            let state =
+                self.gateway.sh(&format!("{{ conntrack -L -o labels; ss -Hantuoe; }} | grep -w {port} || true"))?;
+            self.leaks.push(format!(
+                "{when}: {count} of the {role:?} service's packets from {sources:?}, such as {example}\n{state}"
+            ));
         }
         Ok(escaped.len())
     }

@@ -51,6 +51,10 @@ impl Coverage {
         self.guarded.route_for(flow.source, destination(flow), None).is_some()
     }
 
+    fn is_held(&self, flow: &TrackedFlow) -> bool {
+        self.ruleset.holds.iter().any(|hold| hold.dest.is_some_and(|dest| dest.contains(&flow.dest)))
+    }
+
     /// Returns whether a flow may be taking plain routing although one of Arctic's routes covers it.
     fn is_bypassed_by(&self, flow: &TrackedFlow) -> bool {
         let to = destination(flow);
@@ -109,7 +113,7 @@ impl PlainFlows {
     }
 
     /// Ends or recaptures the flows that took plain routing while the rules were damaged, and returns how many TCP connections
-    /// had left unencrypted. Fail-closed ones are not counted, because the drop rules or the routing lock stopped them.
+    /// had left unencrypted. Fail-closed and held ones are not counted, because the drop rules or the routing lock stopped them.
     pub(crate) async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
         let Some(coverage) = &self.coverage else { return Ok(0) };
         let rerouted = reroute_offloaded(kernel, coverage).await;
@@ -118,7 +122,9 @@ impl PlainFlows {
         escaped.retain(|flow| !self.older.contains(&id(flow)));
         reclaim(kernel, coverage, &escaped).await?;
         rerouted.and(found.own_sockets)?;
-        Ok(escaped.iter().filter(|flow| flow.protocol == TCP && !coverage.is_guarded(flow)).count())
+
+        let was_stopped = |flow| coverage.is_guarded(flow) || coverage.is_held(flow);
+        Ok(escaped.iter().filter(|flow| flow.protocol == TCP && !was_stopped(flow)).count())
     }
 }
 

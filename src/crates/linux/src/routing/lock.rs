@@ -23,7 +23,7 @@ use rtnetlink::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
 };
 
 /// Each destination has up to four routes, in the order of these metrics. Only reverse-path checks find the first. The second leads
@@ -33,6 +33,9 @@ const METRIC_DECOY: u32 = 1;
 const METRIC_LIKE_PLAIN: u32 = 2;
 const METRIC_DEVICE: u32 = 3;
 const METRIC_LAST: u32 = 4;
+/// Without a gateway, the kernel takes the first address of an IPv6 route for an anycast address, and sends it no ICMP error.
+/// That address may be a server's, because a hold covers only parts of a network.
+const DEAD_END_ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const RTAX_MTU: u16 = 2;
 /// The value of `addr_gen_mode` with which a device gets no link-local address.
 const NO_LINK_LOCAL_ADDRESS: u32 = 1;
@@ -372,6 +375,9 @@ fn message(RouteKey { table, dest, metric }: RouteKey, target: Target) -> RouteM
     route.header.destination_prefix_length = dest.prefix_len();
     route.attributes.extend([RouteAttribute::Destination(dest.network().into()), RouteAttribute::Priority(metric)]);
     route.attributes.extend(target.device.map(RouteAttribute::Oif));
+    if dest.addr().is_ipv6() && table != TABLE_INTO_TUNNEL && [METRIC_LIKE_PLAIN, METRIC_DEVICE].contains(&metric) {
+        route.attributes.push(RouteAttribute::Gateway(IpAddr::from(DEAD_END_ROUTER).into()));
+    }
     route.attributes.extend(target.source.map(|source| RouteAttribute::PrefSource(source.into())));
     route.attributes.extend(target.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
     route

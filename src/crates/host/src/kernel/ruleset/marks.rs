@@ -245,6 +245,14 @@ impl Ruleset {
         rule(matches, [Action::Report { group: REOPENED_GROUP }, Action::Drop], comment)
     }
 
+    /// Returns the rule for a captured SYN that should have one of the labels by now. An entry has no room for labels if it was
+    /// made while no rule used any, as for a SYN that the routing lock held after a flush of the rules.
+    pub(super) fn forget_unlabelled(&self, is_captured: Match) -> Option<Rule> {
+        let conditions = vec![is_captured, Match::NoLabel(Label::Carried), Match::NoLabel(Label::Packets)];
+        (self.has_labels && self.can_log && self.is_source())
+            .then(|| Self::forget_reopened(conditions, "let the agent forget an entry that cannot have labels"))
+    }
+
     fn clean_reopened(&self) -> Vec<Rule> {
         let device = self.tunnel.as_ref().map(|tunnel| &tunnel.device);
         let not_of_agent = Match::MarkIsNot { value: self.mask.own(), mask: self.mask.bits() };

@@ -135,6 +135,7 @@ impl Ruleset {
         rules![
             self.is_target.then(|| in_both_families(to_alias)),
             carry(IS_NOT_TCP),
+            self.forget_unlabelled(self.has_any_mark()),
             self.has_tcp_packets().then(|| {
                 rules![
                     carry(AS_PACKETS),

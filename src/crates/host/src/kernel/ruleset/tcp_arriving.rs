@@ -226,6 +226,7 @@ impl Ruleset {
         rules![
             self.keep_as_packets(),
             accept([Match::Established, Match::NotOpening], "keep the service that the SYN has chosen"),
+            self.forget_unlabelled(if self.tcp_device().is_some() { from_loopback() } else { Match::Forwarded }),
             bits.clone().map(|bit| copy(bit, bit)),
             // The one bit of an only service is always set.
             (self.last_mark() > 1).then(|| bits.map(|bit| copy(0, bit))),
