@@ -14,7 +14,7 @@ use crate::{
     stream::{Carrier, Received, receive},
 };
 use arctic_core::{
-    model::{Destination, Mono, PeerId, ServiceId, Transport, lock},
+    model::{Destination, Mono, PeerId, ServiceId, TrafficClass, Transport, lock},
     wire::{
         inline::{ENDS_BYTES, Pin, put_ends, take_ends},
         ip::TcpEnds,
@@ -382,6 +382,11 @@ impl Task {
         let route = &self.followed.route;
         let stream = if let Some((_, Link::Open(outgoing))) = &self.outgoing { Some(&outgoing.stream) } else { None };
         let round_trip = stream.map(KcpStream::smoothed_round_trip).unwrap_or_default();
+        // Unlike a proxied flow, a burst cannot begin on `tcp`.
+        if stream.is_some() && source.chooser.prefers_tcp(route.peer, TrafficClass::Normal) {
+            source.move_busy_streams(route.peer);
+        }
+
         let is_ending = match lock(&connections.policy).ending {
             Some(Ending::Reload) => connection.pin() == Pin::Held,
             ending => ending.is_some(),

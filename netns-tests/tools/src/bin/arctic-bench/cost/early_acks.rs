@@ -1,6 +1,6 @@
 //! How close the programs of two inline servers come to the ideal time of a download, and what that costs beside an earlier release.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process;
 use std::time::{Duration, Instant};
@@ -198,8 +198,12 @@ fn memory_when_idle(mut servers: Servers) -> Result<f64> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
 
-    let listener: TcpListener = listen(servers.host(1), SERVER)?;
-    let open = || (0..IDLE_CONNECTIONS).map(|_| BothEnds::open(&listener)).collect::<Result<Vec<_>>>();
+    // The server's ends stay in its listener's queue, because this process might not get enough files for them too.
+    servers.host(1).sysctl("net/core/somaxconn", &IDLE_CONNECTIONS.to_string())?;
+    let listener = listen(servers.host(1), SERVER)?;
+    rustix::net::listen(&listener, IDLE_CONNECTIONS.try_into()?)?;
+    let address = listener.local_addr()?;
+    let open = || (0..IDLE_CONNECTIONS).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>();
     let _connections = servers.host(0).run(open)?;
     memory_mib(&mut servers)
 }

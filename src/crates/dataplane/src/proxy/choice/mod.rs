@@ -28,6 +28,7 @@ pub(crate) struct Chooser {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum KcpLimit {
     Path { bytes_per_s: u64 },
+    /// `tcp` costs less processor time, and the path is so short or so clean that it is no slower.
     Processor,
 }
 
@@ -60,14 +61,14 @@ impl Chooser {
     pub(super) fn kcp_limit(&self, peer: PeerId, class: TrafficClass) -> Option<KcpLimit> {
         let limit = match self.select(peer)?.for_class(class) {
             Reason::Throttled(throttle) => KcpLimit::Path { bytes_per_s: throttle.bytes_per_s },
-            Reason::Processor => KcpLimit::Processor,
+            Reason::Processor | Reason::Near(_) => KcpLimit::Processor,
             _ => return None,
         };
         (!self.sessions.keeps_queue_short(peer)).then_some(limit)
     }
 
     /// Returns whether a new `auto` flow of a class would get `tcp`. A flow that has moved stays there for as long.
-    pub(super) fn prefers_tcp(&self, peer: PeerId, class: TrafficClass) -> bool {
+    pub(crate) fn prefers_tcp(&self, peer: PeerId, class: TrafficClass) -> bool {
         self.select(peer).is_some_and(|reason| reason.for_class(class).transport() == Transport::Tcp)
     }
 
