@@ -3,17 +3,14 @@
 use super::{
     BRIEF_WAIT, DELAY_MAX, Datagrams, WAIT_MAX,
     behaviour::{Kind, Order, Sending, Verdict},
-    exchanges::{exchange_of, is_rtp, is_wireguard, plain_size},
+    exchanges::{exchange_of, is_rtp, is_tcp, is_wireguard, plain_size},
     flows::{self, FlowKey, Marks},
 };
 use crate::{
     iptun::packet::{Header, Part, tos_of},
     multiplexer::{space::Spaces, uplink_load::Direction},
 };
-use arctic_core::{
-    model::{Mono, TrafficClass},
-    wire::ip::TCP,
-};
+use arctic_core::model::{Mono, TrafficClass};
 use std::time::Duration;
 
 /// The most pieces that a call inside WireGuard may overtake. Older kernels have a replay window of 2,048 packets.
@@ -66,7 +63,7 @@ impl Datagrams {
             rtt: space.map_or(UNKNOWN_RTT, |space| space.congestion.rtt.min()),
             has_backlog: known.is_some_and(|flow| flow.waited(now) > BRIEF_WAIT)
                 || space.is_some_and(|space| space.datagram_queue.load.has_queue),
-            is_tcp: header.is_some_and(|header| header.protocol == TCP),
+            is_tcp: is_tcp(packet, header),
             allows_overtaking: is_wireguard(packet, header),
         };
         let exchange = exchange_of(packet, header);
