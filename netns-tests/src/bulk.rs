@@ -101,7 +101,8 @@ pub fn download(client: &Host, server: SocketAddr, congestion: &str, window: Dur
 pub fn download_whole(client: &Host, server: SocketAddr, congestion: &str, bytes: u64) -> Result<()> {
     client.run(|| {
         let stream = open(server, congestion)?;
-        writeln!(&stream, "send {congestion} 1 {bytes}")?;
+        // A request in several writes would wait a further RTT for Nagle's algorithm.
+        (&stream).write_all(format!("send {congestion} 1 {bytes}\n").as_bytes())?;
         let read = io::copy(&mut &stream, &mut io::sink()).context("reading the download")?;
         ensure!(read == bytes, "{read} of {bytes} bytes arrived from {server}");
         Ok(())

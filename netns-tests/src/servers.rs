@@ -53,14 +53,16 @@ impl Servers {
             Agent::start(host, AgentSettings { program: program.clone(), ..AgentSettings::new(scratch, name) })
         };
         let agents = [Some(start(&sites.client, NAMES[0])?), Some(start(&sites.server, NAMES[1])?)];
+        // The servers may be neighbours, which 0.7.0 carries without being asked.
+        let flags = if flag == "--inline" && program.is_none() { vec![flag, "--carry-near"] } else { vec![flag] };
         let london = Cli::new(&sites.client, &scratch.join("london-home"))?.with_program(program.clone());
         let tokyo = Cli::new(&sites.server, &scratch.join("tokyo-home"))?.with_program(program);
 
         let license = default_license(scratch);
-        london.ok(&["up", "--name", "london", flag, "--license-file", &license.to_string_lossy()])?;
+        london.ok(&[&["up", "--name", "london", "--license-file", &license.to_string_lossy()], &flags[..]].concat())?;
         let invited: Value = london.json(&["peers", "invite"])?;
         let invitation = invited["invitation"].as_str().context("`peers invite` returned no invitation")?;
-        tokyo.ok(&["up", "--name", "tokyo", flag, "--join", invitation])?;
+        tokyo.ok(&[&["up", "--name", "tokyo", "--join", invitation], &flags[..]].concat())?;
 
         let servers = Servers { agents, operators: [london, tokyo], sites };
         servers.wait_until_routed()?;

@@ -1,7 +1,7 @@
 //! Tests `up --inline` (sites.md §4) on the kernel. `two_servers` follows the guide, and `comparison` tries generated pairs.
 
 use crate::leaks::pass;
-use crate::two_servers::{IPV4, IPV6, NAMES, block, wait_until_each_sees_the_other};
+use crate::two_servers::{IPV4, IPV6, NAMES, wait_until_each_sees_the_other};
 use anyhow::ensure;
 use arctic_host::kernel::MarkMask;
 use netns_tests::deadline::{ATTEMPT, DEADLINE, eventually, wait};
@@ -19,28 +19,38 @@ use std::time::Duration;
 
 const ECHO_PORT: u16 = 7000;
 
-fn host(way: &Way, name: &str) -> Host {
+/// Makes the Internet reject the packets of some ports, apart from probes, so that only Arctic can carry their flows.
+pub(crate) fn block(way: &Way, ports: &str) {
+    let rules = format!("{ports} tcp flags & syn == 0 reject; {ports} udp length > 8 reject");
+    way.internet()
+        .sh(&format!(
+            "nft 'table inet closed {{ chain forward {{ type filter hook forward priority 0; {rules}; }}; }}'"
+        ))
+        .unwrap();
+}
+
+pub(crate) fn host(way: &Way, name: &str) -> Host {
     way.shell(name).host().clone()
 }
 
 fn join(way: &mut Way) {
-    way.type_in("london", "arctic up --name london --inline").unwrap();
-    way.type_in("tokyo", "arctic up --name tokyo --inline --join INVITATION").unwrap();
+    way.type_in("london", "arctic up --name london --inline --carry-near").unwrap();
+    way.type_in("tokyo", "arctic up --name tokyo --inline --carry-near --join INVITATION").unwrap();
 }
 
-fn inline_pair() -> Way {
+pub(crate) fn inline_pair() -> Way {
     let mut way = Way::two_servers(false).unwrap();
     join(&mut way);
     wait_until_routed(&way);
     way
 }
 
-fn sites(way: &Way, name: &str) -> String {
+pub(crate) fn sites(way: &Way, name: &str) -> String {
     way.shell(name).ok(&["sites", "list"]).unwrap()
 }
 
 #[track_caller]
-fn wait_until_routed(way: &Way) {
+pub(crate) fn wait_until_routed(way: &Way) {
     for name in NAMES {
         wait(&format!("{name} carries both families"), DEADLINE, || {
             let list = sites(way, name);
@@ -51,7 +61,7 @@ fn wait_until_routed(way: &Way) {
 }
 
 #[track_caller]
-fn wait_for_output(way: &Way, name: &str, command: &[&str], text: &str) {
+pub(crate) fn wait_for_output(way: &Way, name: &str, command: &[&str], text: &str) {
     wait(&format!("{command:?} on {name} says `{text}`"), DEADLINE, || {
         let output = way.shell(name).run(command)?;
         let said = Vec::from_iter(output.stdout.split_whitespace().chain(output.stderr.split_whitespace())).join(" ");
@@ -64,7 +74,7 @@ fn echo_address(address: &str) -> SocketAddr {
     SocketAddr::new(address.parse().unwrap(), ECHO_PORT)
 }
 
-fn start_echo(way: &Way, address: &str) -> TcpService {
+pub(crate) fn start_echo(way: &Way, address: &str) -> TcpService {
     TcpService::echo(&host(way, "tokyo"), echo_address(address)).unwrap()
 }
 
@@ -78,14 +88,14 @@ fn connect_with(client: &Host, server: SocketAddr, prepare: impl FnOnce(&Socket)
     })
 }
 
-fn connect(way: &Way, address: &str) -> TcpStream {
+pub(crate) fn connect(way: &Way, address: &str) -> TcpStream {
     let stream = connect_with(&host(way, "london"), echo_address(address), |_| ()).unwrap();
     assert_echoes(&stream);
     stream
 }
 
 #[track_caller]
-fn assert_echoes(mut stream: &TcpStream) {
+pub(crate) fn assert_echoes(mut stream: &TcpStream) {
     let sent = Vec::from_iter((0..2000u32).map(|n| (n % 251) as u8));
     stream.write_all(&sent).unwrap();
     let mut received = vec![0; sent.len()];
@@ -291,7 +301,7 @@ fn an_ingress_qdisc_stays_and_its_traffic_takes_the_wire() {
     let mut way = Way::two_servers(false).unwrap();
     let tokyo = host(&way, "tokyo");
     tokyo.sh("tc qdisc add dev wan0 ingress").unwrap();
-    way.type_in("london", "arctic up --name london --inline").unwrap();
+    way.type_in("london", "arctic up --name london --inline --carry-near").unwrap();
     let said = way.type_in("tokyo", "arctic up --name tokyo --inline --join INVITATION").unwrap();
     assert!(Vec::from_iter(said.split_whitespace()).join(" ").contains("wan0 has an ingress qdisc"), "{said}");
     wait_until_each_sees_the_other(&way, IPV4);
@@ -313,7 +323,8 @@ fn only_the_other_flag_changes_the_mode_and_the_servers_reach_each_other_meanwhi
 
     for flag in ["--host-to-host", "--inline"] {
         for name in NAMES {
-            way.shell(name).ok(&["up", flag, "--no-invite"]).unwrap();
+            let near = (flag == "--inline").then_some("--carry-near");
+            way.shell(name).ok(&Vec::from_iter(["up", flag, "--no-invite"].into_iter().chain(near))).unwrap();
             wait_until_each_sees_the_other(&way, IPV4);
         }
         way.shell("london").ok(&["up", "--no-invite"]).unwrap();

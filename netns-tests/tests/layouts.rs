@@ -103,13 +103,17 @@ fn a_cloud_server_behind_nat_is_reached_through_arctic_at_both_of_its_addresses(
     let tokyo = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
     let _mirror = Mirror::start(&tokyo, "172.16.2.2").unwrap();
     wait_for_source(&london, "203.0.113.20", "198.51.100.10");
-    // From now on, only what Arctic carries can reach the mirror.
-    let closed = format!("type filter hook forward priority 0; meta l4proto {{ tcp, udp }} th dport {PORT} reject");
+    // From now on, only probes and what Arctic carries can reach the mirror's port.
+    let closed = format!(
+        "type filter hook forward priority 0
+        tcp dport {PORT} tcp flags & syn == 0 reject; udp dport {PORT} udp length > 8 reject"
+    );
     company.internet.sh(&format!("nft 'table ip closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
 
     let [(_london, cli), (_tokyo, tokyo_cli)] = [&london, &tokyo].map(|host| company.start_agent(host).unwrap());
     let recipe = Recipe::under(include_str!("../../docs/guide/two-servers.md"), "Behind 1:1 NAT");
     Reader::new(&company.lab).follow(recipe, &[&cli, &tokyo_cli]).unwrap();
+    cli.ok(&["sites", "update", "--carry-near"]).unwrap();
     let _near_mirror = Mirror::start(&london, "172.16.1.2").unwrap();
     wait_for_source(&london, "203.0.113.20", "198.51.100.10");
     wait_for_source(&tokyo, "198.51.100.10", "203.0.113.20");

@@ -50,6 +50,7 @@ mod history;
 mod https;
 mod images;
 mod inline;
+mod inline_wire;
 mod installed_rules;
 mod iptun;
 mod kcp;

@@ -110,7 +110,7 @@ mod slow {
     #[test]
     fn the_guide_shows_the_real_output_inside_a_vpn() {
         require!(PRODUCT);
-        let mut way = Way::two_servers(false).unwrap();
+        let mut way = Way::two_servers(true).unwrap();
         way.add_wireguard().unwrap();
         way.set_up_section("two-servers.md", "Inside a WireGuard").unwrap();
         way.check_health().unwrap();

@@ -246,6 +246,11 @@ impl Cluster {
         let now = Mono::from_duration(self.elapsed());
         lock(&self.network).step(now);
         self.hosts.values().for_each(|host| host.step(now));
+        let probes = Vec::from_iter(self.hosts.values().flat_map(|host| lock(&host.wire).take_sent_probes()));
+        for (to, probe) in probes {
+            let receiver = self.hosts.values().find(|host| host.address() == to);
+            receiver.inspect(|host| lock(&host.wire).receive_probe(probe));
+        }
         self.sim.step().expect("every node runs until it is stopped")
     }
 

@@ -24,6 +24,7 @@ use arctic_host::{
 };
 use arctic_node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
 use arctic_transport::inline::early_acks::model::Sent;
+use arctic_transport::iptun::offload::FRAME_HEADER_BYTES;
 use std::{
     net::IpAddr,
     path::Path,
@@ -142,6 +143,12 @@ impl SimHost {
     /// Returns the frames that the agent has made arrive on the uplink since the last call.
     pub fn take_uplink_arrivals(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut lock(&self.wire).arrived)
+    }
+
+    /// Returns the frames of the captured packets that the agent has put on the wire since the last call.
+    pub fn take_released(&self) -> Vec<Vec<u8>> {
+        let released = std::mem::take(&mut lock(&self.wire).released);
+        released.into_iter().map(|packet| [vec![0; FRAME_HEADER_BYTES], packet].concat()).collect()
     }
 
     pub(crate) fn step(&self, now: Mono) {

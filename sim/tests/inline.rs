@@ -32,7 +32,7 @@ fn form(seed: u64) -> Cluster {
             op.join(host, invited["invitation"].as_str().unwrap()).await.expect(201);
         }
         for host in SERVERS {
-            op.put(host, "/v1/site", json!({"inline": true, "managed": true})).await.expect(200);
+            op.put(host, "/v1/site", json!({"inline": true, "managed": true, "carry_near": true})).await.expect(200);
         }
     });
     cluster.run_for(15 * SECOND);
@@ -42,9 +42,16 @@ fn form(seed: u64) -> Cluster {
 /// Makes a program of one server send a packet to another, and checks that it arrives unchanged if it arrives at all.
 fn fate(cluster: &mut Cluster, (from, to): (&str, &str)) -> Fate {
     let Some(sent) = cluster.host(from).send_from_uplink(cluster.host(to).address()) else { return Fate::OnWire };
-    cluster.run_for(SECOND / 2);
-    let arrived = cluster.host(to).take_uplink_arrivals();
-    if arrived.contains(&sent) { Fate::Carried } else { Fate::Lost }
+    for _ in 0..6 {
+        cluster.run_for(SECOND / 2);
+        if cluster.host(to).take_uplink_arrivals().contains(&sent) {
+            return Fate::Carried;
+        }
+        if cluster.host(from).take_released().contains(&sent) {
+            return Fate::OnWire;
+        }
+    }
+    Fate::Lost
 }
 
 fn fates(cluster: &mut Cluster) -> [Fate; 2] {
@@ -156,6 +163,8 @@ impl Transfer {
         carried.chain(by_wire).for_each(|sent| end.handle(self.now, &sent.segment()));
         end.read_up_to(self.now, self.reads);
 
+        let released = host.take_released().into_iter().filter_map(|frame| Some(arriving_segment(&frame)?.1));
+        self.on_wire[1 - at].extend(released);
         while let Some(sent) = end.poll(self.now) {
             if host.send_segment(ends, &sent) == SegmentFate::OnWire {
                 self.on_wire[1 - at].push(sent);

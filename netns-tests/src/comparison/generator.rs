@@ -393,6 +393,7 @@ pub(crate) enum Purpose {
     Upgrade,
     Servers,
     ServerDisturbances,
+    Provider,
 }
 
 impl Dice {

@@ -17,6 +17,7 @@ const ETHERNET_HEADER_BYTES: usize = 14;
 const SNAPSHOT_BYTES: usize = 256;
 const ICMP_HEADER_BYTES: usize = 8;
 const VXLAN_HEADER_BYTES: usize = 8;
+const PROBE_ID: [u8; 2] = [0xac, 0x71];
 const SYN: u8 = 0x02;
 const ICMP: u8 = libc::IPPROTO_ICMP as u8;
 const ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
@@ -34,6 +35,8 @@ pub(crate) struct Packet {
     pub source: SocketAddr,
     pub destination: SocketAddr,
     pub payload: Vec<u8>,
+    /// Whether an inline server asks with it if the wire passes a flow. It then has only headers.
+    pub is_probe: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,6 +99,8 @@ impl Packet {
             source: SocketAddr::new(source, port(0)),
             destination: SocketAddr::new(destination, port(2)),
             payload: payload.to_vec(),
+            is_probe: ip[if source.is_ipv4() { 4..6 } else { 2..4 }] == PROBE_ID
+                && (payload.is_empty() || rest.len() == ICMP_HEADER_BYTES),
         })
     }
 

@@ -4,13 +4,14 @@ use super::lan::frame;
 use arctic_core::{
     model::{Finding, Mono, lock},
     wire::{
-        inline::{CAPTURE_PROBE, Pin},
+        inline::{CAPTURE_PROBE, Flow, PROBE_ID, Pin, lease_password},
         ip::TcpEnds,
     },
 };
 use arctic_host::{
     env::BoxFuture,
     inline::{LEASE, Wire, WirePlan},
+    kernel::inline::USED_FOR,
 };
 use arctic_transport::{
     inline::{early_acks::model::Sent, segment::Segment},
@@ -21,7 +22,7 @@ use arctic_transport::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    future::pending,
+    future::{pending, poll_fn},
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
@@ -34,8 +35,13 @@ pub(crate) struct WireState {
     pub arrived: Vec<Vec<u8>>,
     pub now: Mono,
     plan: WirePlan,
-    /// When the capture for each remote address ends.
-    leases: BTreeMap<IpAddr, Mono>,
+    lease_ends_at: Mono,
+    /// The packets other than probes that the agent has put on the wire.
+    pub released: Vec<Vec<u8>>,
+    probes: Vec<Vec<u8>>,
+    probe_reader: Option<Waker>,
+    /// When programs last sent to each address.
+    used: BTreeMap<IpAddr, Mono>,
     /// The connections whose pin lasts until a time, and those that have [`Pin::Held`].
     busy: BTreeMap<TcpEnds, Mono>,
     held: BTreeSet<TcpEnds>,
@@ -89,10 +95,18 @@ impl WireState {
     fn set_pin(&mut self, frame: &[u8]) -> bool {
         let Some((ends, Sent { head, .. })) = arriving_segment(frame) else { return false };
         let password = [head.seq.0.to_be_bytes(), head.ack.0.to_be_bytes()].concat();
+        if password == lease_password(self.plan.secret) {
+            self.lease_ends_at = self.now + LEASE;
+            return true;
+        }
         let Some(pin) = Pin::ALL.into_iter().find(|pin| pin.password(self.plan.secret)[..] == password) else {
             return false;
         };
 
+        // Without the other pins, the agent puts the same packets on the wire itself.
+        if matches!(pin, Pin::Wire | Pin::Kept) {
+            return true;
+        }
         self.busy.insert(ends, if pin == Pin::Free { self.now } else { self.now + LEASE });
         self.held.remove(&ends);
         self.held.extend((pin == Pin::Held).then_some(ends));
@@ -101,25 +115,36 @@ impl WireState {
 
     /// Returns whether a program's frame is captured. If not, it takes plain routing.
     pub(crate) fn send(&mut self, from: IpAddr, to: IpAddr, frame: Vec<u8>) -> bool {
-        let is_captured = self.plan.taken.contains(&(from, to)) && self.is_leased(to);
+        self.used.insert(to, self.now);
+        let is_captured = self.plan.taken.contains(&(from, to)) && self.is_leased();
         if is_captured {
             self.capture(frame);
         }
         is_captured
     }
 
-    /// Returns whether one of the agent's own datagrams is captured, which renews the lease.
+    /// Returns whether one of the agent's own datagrams is captured.
     pub(crate) fn send_own(&mut self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) -> bool {
         let is_captured = datagram == CAPTURE_PROBE && self.plan.remote.contains(&to.ip());
         if is_captured {
-            self.leases.insert(to.ip(), self.now + LEASE);
             self.capture(frame(from, to, datagram));
         }
         is_captured
     }
 
-    fn is_leased(&self, address: IpAddr) -> bool {
-        self.leases.get(&address).is_some_and(|end| self.now < *end)
+    fn is_leased(&self) -> bool {
+        self.now < self.lease_ends_at
+    }
+
+    pub(crate) fn receive_probe(&mut self, probe: Vec<u8>) {
+        self.probes.push(probe);
+        self.probe_reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns the probes that the agent has put on the wire since the last call, with their destinations.
+    pub(crate) fn take_sent_probes(&mut self) -> Vec<(IpAddr, Vec<u8>)> {
+        let probes = self.released.extract_if(.., |packet| packet[4..6] == PROBE_ID.to_be_bytes());
+        probes.filter_map(|probe| Some((Header::parse(&probe).ok()?.dest, probe))).collect()
     }
 
     fn capture(&mut self, frame: Vec<u8>) {
@@ -146,7 +171,11 @@ impl FakeWire {
 
 impl Wire for FakeWire {
     fn apply(&self, plan: &WirePlan) -> Vec<Finding> {
-        lock(&self.state).plan.clone_from(plan);
+        let mut state = lock(&self.state);
+        if state.plan != *plan {
+            state.plan.clone_from(plan);
+            state.lease_ends_at = state.now + LEASE;
+        }
         vec![]
     }
 
@@ -156,8 +185,32 @@ impl Wire for FakeWire {
 
     fn inherited(&self) -> BTreeSet<IpAddr> {
         let state = lock(&self.state);
-        state.plan.taken.iter().map(|(_, remote)| *remote).filter(|remote| state.is_leased(*remote)).collect()
+        state.plan.taken.iter().map(|(_, remote)| *remote).filter(|_| state.is_leased()).collect()
     }
+
+    fn inherited_flows(&self) -> BTreeSet<Flow> {
+        BTreeSet::new()
+    }
+
+    fn used(&self) -> BTreeSet<IpAddr> {
+        let state = lock(&self.state);
+        state.used.iter().filter(|(_, at)| state.now < **at + USED_FOR).map(|(address, _)| *address).collect()
+    }
+
+    fn release(&self, packet: &[u8]) -> io::Result<()> {
+        lock(&self.state).released.push(packet.to_vec());
+        Ok(())
+    }
+
+    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>> {
+        Box::pin(poll_fn(|cx| {
+            let mut state = lock(&self.state);
+            state.probe_reader = Some(cx.waker().clone());
+            if state.probes.is_empty() { Poll::Pending } else { Poll::Ready(std::mem::take(&mut state.probes)) }
+        }))
+    }
+
+    fn set_routers(&self, _: IpAddr, _: u8) {}
 
     fn held(&self) -> BTreeSet<TcpEnds> {
         lock(&self.state).held.clone()
@@ -203,7 +256,7 @@ impl Wire for FakeWire {
     fn remove(&self) {
         let mut state = lock(&self.state);
         state.plan = WirePlan::default();
-        state.leases.clear();
+        state.lease_ends_at = state.now;
         state.busy.clear();
         state.held.clear();
         state.captured.clear();

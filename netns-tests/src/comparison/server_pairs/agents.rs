@@ -88,7 +88,10 @@ impl Agents {
         let operators = [operator(0)?, operator(1)?];
 
         let up = |side: usize, flag, value: &str| {
-            let arguments = up_arguments(&servers.servers[side], subject.mode);
+            let mut arguments = up_arguments(&servers.servers[side], subject.mode);
+            // The servers are near each other. An earlier release carries them without being asked.
+            let knows_flag = subject.mode == Mode::Inline && subject.program.first().is_none();
+            arguments.extend(knows_flag.then(|| "--carry-near".to_owned()));
             operators[side].ok(&arguments.iter().map(String::as_str).chain([flag, value]).collect::<Vec<_>>())
         };
         up(0, "--license-file", license.to_str().context("the license path is not UTF-8")?)?;

@@ -26,6 +26,36 @@ pub(crate) struct Settings {
     /// True if a tunnel of the kernel connects the servers.
     pub has_vxlan: bool,
     pub servers: [Server; 2],
+    /// The new flows that the provider's stateful firewall drops.
+    pub closed_at_provider: Vec<ClosedPort>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClosedPort {
+    pub side: usize,
+    pub family: Family,
+    pub is_tcp: bool,
+    pub port: u16,
+}
+
+impl ClosedPort {
+    fn generate(dice: &mut Dice) -> ClosedPort {
+        let (side, family) = (dice.pick(&SIDES), dice.pick(&FAMILIES));
+        ClosedPort { side, family, is_tcp: dice.one_in(2), port: dice.pick(&port::FILTERED) }
+    }
+}
+
+impl Settings {
+    pub(crate) fn provider_firewall(&self) -> Table {
+        let mut table = Table::new();
+        table.chain("forward", "filter hook forward priority filter");
+        table.rule(ESTABLISHED);
+        for &ClosedPort { side, family, is_tcp, port } in &self.closed_at_provider {
+            let (ip, protocol) = (family.select("ip", "ip6"), if is_tcp { "tcp" } else { "udp" });
+            table.rule(format!("{ip} daddr {} {protocol} dport {port} {DROP}", self.servers[side].public.ip(family)));
+        }
+        table
+    }
 }
 
 #[derive(Debug)]
@@ -116,12 +146,14 @@ impl Server {
 impl Configuration {
     pub(crate) fn generate(seed: u64) -> Configuration {
         let dice = &mut Dice::new(seed, Purpose::Servers);
+        let provider = &mut Dice::new(seed, Purpose::Provider);
         let are_neighbours = dice.one_in(5);
         let settings = Settings {
             mtu: dice.pick(&[1500, 1500, 9000, 1400]),
             are_neighbours,
             has_vxlan: dice.one_in(4),
             servers: SIDES.map(|side| Server::generate(dice, side, are_neighbours)),
+            closed_at_provider: (0..provider.pick(&[0, 2, 4, 6])).map(|_| ClosedPort::generate(provider)).collect(),
         };
 
         let firewalls = SIDES.map(|side| {

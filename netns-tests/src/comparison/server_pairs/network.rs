@@ -22,6 +22,7 @@ use crate::lab::{Host, Lab};
 pub(crate) struct Network {
     pub sites: [Site; 2],
     pub stranger: Host,
+    provider_drops: DropLog,
     // This field is last, so that everything else is dropped before the lab looks for leftover processes.
     lab: Lab,
 }
@@ -51,8 +52,13 @@ impl Network {
         script.run(&internet)?;
         Script::default().up("eth0", &[STRANGER]).default_route(STRANGER.router()).run(&stranger)?;
 
+        let provider_drops = DropLog::open(&internet)?;
+        if !settings.closed_at_provider.is_empty() {
+            reload_firewall(&internet, Some(&settings.provider_firewall()))?;
+        }
+
         let [london, tokyo] = SIDES.map(|side| Site::build(&mut lab, &internet, configuration, side));
-        Ok(Network { sites: [london?, tokyo?], stranger, lab })
+        Ok(Network { sites: [london?, tokyo?], stranger, provider_drops, lab })
     }
 
     pub(crate) fn scratch(&self) -> &Path {
@@ -61,7 +67,9 @@ impl Network {
 
     /// Returns true if any firewall has dropped a packet from or to this port.
     pub(crate) fn has_dropped(&self, port: u16) -> Result<bool> {
-        Ok(self.sites[0].drops.contains(port)? || self.sites[1].drops.contains(port)?)
+        Ok(self.sites[0].drops.contains(port)?
+            || self.sites[1].drops.contains(port)?
+            || self.provider_drops.contains(port)?)
     }
 }
 

@@ -1,12 +1,12 @@
 //! Watches both uplinks for packets that Arctic should have carried.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
 
 use super::flow::{Probe, Sender};
-use super::generator::Settings;
+use super::generator::{ClosedPort, Settings};
 use super::network::Network;
 use super::pair::Pair;
 use super::plan::{SIDES, other, port};
@@ -30,6 +30,8 @@ pub(crate) struct Uplinks {
     addresses: [BTreeSet<IpAddr>; 2],
     /// Datagrams that together use each offered address in both directions.
     samples: Vec<Probe>,
+    /// Where the provider drops new flows, and whether of TCP. Arctic leaves those to the wire.
+    closed: BTreeSet<(SocketAddr, bool)>,
 }
 
 impl Uplinks {
@@ -43,7 +45,11 @@ impl Uplinks {
             let offered = [to.public].into_iter().chain(to.second_address);
             offered.flat_map(|address| probes(&[Udp], &[Sender::Server(from.side)], address, &[port::OPEN])).collect()
         });
-        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples })
+        let place = |closed: &ClosedPort| {
+            ((settings.servers[closed.side].public.ip(closed.family), closed.port).into(), closed.is_tcp)
+        };
+        let closed = settings.closed_at_provider.iter().map(place).collect();
+        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed })
     }
 
     /// From now on, Arctic must also carry the address of this side that the probe goes to.
@@ -65,9 +71,13 @@ impl Uplinks {
             let is_offered = |packet: &Packet| {
                 self.addresses[side].contains(&packet.source.ip())
                     && self.addresses[other(side)].contains(&packet.destination.ip())
+                    && !self.closed.contains(&(packet.destination, packet.is_tcp()))
             };
             let packets = self.taps[side].take()?.into_iter().filter(is_offered);
-            clear.extend(packets.filter(|packet| !packet.is_neighbour_discovery() && !is_arctics_own(packet)));
+            clear.extend(
+                packets
+                    .filter(|packet| !packet.is_neighbour_discovery() && !packet.is_probe && !is_arctics_own(packet)),
+            );
         }
         Ok(clear)
     }

@@ -3,7 +3,7 @@
 use crate::env::BoxFuture;
 use arctic_core::{
     model::{Finding, InlineAddress, OnWire, PeerId},
-    wire::ip::TcpEnds,
+    wire::{inline::Flow, ip::TcpEnds},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-/// How long the kernel goes on capturing the packets for an address after the last capture probe for it.
+/// How long the kernel goes on capturing packets after the agent has last renewed its lease.
 pub const LEASE: Duration = Duration::from_secs(4);
 
 /// The check that reports why a [`Wire`] cannot capture.
@@ -39,7 +39,7 @@ pub struct WirePlan {
 
 /// Takes packets as they leave an interface, and makes packets arrive on it.
 ///
-/// Each packet is preceded by a `virtio_net_hdr`. Capture is a lease: it ends [`LEASE`] after the last capture probe.
+/// Each packet is preceded by a `virtio_net_hdr`. Capture is a lease: it ends [`LEASE`] after the last renewal.
 pub trait Wire: Send + Sync {
     /// Makes the kernel match the plan, and repairs what other programs have changed. Returns what does not work. It may block.
     fn apply(&self, plan: &WirePlan) -> Vec<Finding>;
@@ -47,6 +47,10 @@ pub trait Wire: Send + Sync {
     fn damaged(&self) -> BoxFuture<'_, ()>;
     /// Returns the remote addresses whose packets the previous process of a reload has been capturing.
     fn inherited(&self) -> BTreeSet<IpAddr>;
+    /// Returns the UDP flows of which that process has recently captured a packet, and the TCP connections that it has kept.
+    fn inherited_flows(&self) -> BTreeSet<Flow>;
+    /// Returns the offered addresses to which programs have just sent, whether they are taken or not.
+    fn used(&self) -> BTreeSet<IpAddr>;
     /// Returns the connections for which an agent has acknowledged bytes that it has not delivered.
     fn held(&self) -> BTreeSet<TcpEnds>;
     fn is_held(&self, ends: TcpEnds) -> bool;
@@ -54,8 +58,14 @@ pub trait Wire: Send + Sync {
     fn leads_to(&self, address: IpAddr) -> bool;
 
     fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize>;
-    /// Makes a packet arrive on the interface of its destination. Its frame begins with at least the IP header, and
-    /// continues with `rest`.
+    /// Lets an IP packet leave as the last captured one with its addresses would have.
+    fn release(&self, packet: &[u8]) -> io::Result<()>;
+    /// Waits for the next probes that have arrived on an inline interface. This is cancel-safe.
+    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>>;
+    /// Sets by how much the hop limit of the packets from an address is lowered when they arrive.
+    fn set_routers(&self, remote: IpAddr, routers: u8);
+    /// Makes a packet arrive on the interface by which the probes with its addresses come. Its frame begins with at least the
+    /// IP header, and continues with `rest`.
     fn write(&self, frame: &[u8], rest: &[u8]) -> io::Result<()>;
     /// Returns whether one frame may hold several UDP datagrams.
     fn joins_datagrams(&self) -> bool;
@@ -83,4 +93,8 @@ pub struct InlineStatus {
     pub faults: Option<Vec<Finding>>,
     /// The addresses of each peer, with the reason why their traffic is not carried, if there is one.
     pub addresses: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
+    /// The protocol and the destination of a recent flow with each peer that has taken the wire in spite of `--carry-near`.
+    pub unproven: BTreeMap<PeerId, (u8, SocketAddr)>,
+    /// The private address at which the challenges for a public one arrive, where that is not what the site's record says.
+    pub pairings: BTreeMap<IpAddr, IpAddr>,
 }

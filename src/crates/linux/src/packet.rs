@@ -1,6 +1,6 @@
 //! Sends and receives raw Ethernet frames on one interface.
 
-use arctic_host::kernel::{BoxFuture, Family, FramePort};
+use arctic_host::kernel::{BoxFuture, Family, FramePort, Mac};
 use socket2::{Domain, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 use std::io::{self, Read};
 use tokio::io::{Interest, unix::AsyncFd};
@@ -46,15 +46,34 @@ pub(crate) fn sending(index: u32) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Opens a socket that sends IP packets to a next hop on any interface, past routing and netfilter.
+pub(crate) fn for_next_hops() -> io::Result<Socket> {
+    Socket::new(Domain::PACKET, Type::DGRAM.nonblocking().cloexec(), None)
+}
+
+/// `mac` is `None` on an interface without Ethernet.
+pub(crate) fn send_to_next_hop(socket: &Socket, index: u32, mac: Option<Mac>, packet: &[u8]) -> io::Result<()> {
+    let protocol = if packet.first().is_some_and(|first| first >> 4 == 4) { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
+    socket.send_to(packet, &link_address(index, protocol, mac)?).map(drop)
+}
+
 fn bind(socket: &Socket, index: u32, protocol: u16) -> io::Result<()> {
+    socket.bind(&link_address(index, protocol, None)?)
+}
+
+fn link_address(index: u32, protocol: u16, mac: Option<Mac>) -> io::Result<SockAddr> {
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: `sockaddr_ll` is a socket address type, and all zeros is a valid value of it.
     let address: &mut libc::sockaddr_ll = unsafe { storage.view_as() };
     address.sll_family = libc::AF_PACKET as u16;
     address.sll_protocol = protocol.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
+    if let Some(Mac(mac)) = mac {
+        address.sll_halen = mac.len() as u8;
+        address.sll_addr[..mac.len()].copy_from_slice(&mac);
+    }
     // SAFETY: the storage holds an address of this length, which was written above.
-    socket.bind(&unsafe { SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as libc::socklen_t) })
+    Ok(unsafe { SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as libc::socklen_t) })
 }
 
 /// A raw socket on one interface that implements `kernel::FramePort`.

@@ -153,6 +153,13 @@ fn is_attached(link: &LinkHeader) -> bool {
     link.flags.contains(LinkFlags::LowerUp)
 }
 
+/// Sets the `ARPHRD_` type of a device, which must be down.
+pub(crate) fn set_link_type(file: &File, kind: u16) -> io::Result<()> {
+    // SAFETY: TUNSETLINK takes an integer rather than a pointer, and the descriptor is open.
+    let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETLINK, libc::c_ulong::from(kind)) };
+    if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 pub(crate) fn set_persistent(file: &File, is_persistent: bool) -> io::Result<()> {
     // Most kernels let every user attach to a persistent device that has no owner.
     let owner = libc::c_ulong::from(arctic_host::system::own_user());

@@ -8,7 +8,7 @@ use arctic_cluster::license::{Features, IP_TUNNEL, KCP};
 use arctic_core::{
     model::{
         CollectMap, DEFAULT_API_PORT, Destination, OLDEST_SUPPORTED, OptionsByService, PeerId, Policy, Route, RouteId,
-        RouteKind, Service, ServiceId, Transport, UnixTime, is_inline_service, is_older,
+        RouteKind, Service, ServiceId, Transport, UnixTime, is_older,
     },
     routing::{
         ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Inherited, InlineTable,
@@ -111,6 +111,7 @@ impl Desired {
 
     /// Records the services' options in the desired state, and moves the direct routes from `services` to `direct_routes`.
     pub(super) fn apply_options(&mut self, local: PeerId, options: OptionsByService) {
+        super::inline::note_routes(self, local, &options);
         for Service { id, body, .. } in &mut self.services {
             let Some(options) = options.get(id) else { continue };
             let may_go_direct = body.source_peer_id == local && !body.fail_closed;
@@ -135,12 +136,13 @@ impl Desired {
             options.remove_direct_routes(body);
         }
         self.classes = ClassTable::new(self.services.iter().filter(|s| s.body.has_end(local)), options);
+        super::inline::withdraw_routes(self, local);
     }
 
     /// Returns whether this host has a service other than those between inline servers.
     pub(super) fn is_routing(&self) -> bool {
         let is_own = |service: &&Service| self.local.is_some_and(|local| service.body.has_end(local));
-        self.services.iter().filter(is_own).any(|service| !is_inline_service(&service.body))
+        self.services.iter().filter(is_own).any(|service| !self.inline.services.contains(&service.id))
     }
 
     /// Returns whether this host has agreed to deliver anything that a peer routes to it.
@@ -452,7 +454,7 @@ fn obstacle(desired: &Desired, service: &Service) -> Option<Skipped> {
             "a fully transparent service needs its own interface and the tcp transport",
         ));
     }
-    if !is_outgoing && !is_inline_service(body) && !desired.may_deliver_for(other) {
+    if !is_outgoing && !desired.inline.services.contains(&service.id) && !desired.may_deliver_for(other) {
         return Some(Skipped::failed("NOT_AGREED", format!("the target peer {NOTHING_AGREED}")));
     }
     if Some(other) == desired.local {

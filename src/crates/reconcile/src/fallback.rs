@@ -6,7 +6,7 @@ use super::{
     held,
 };
 use arctic_core::{
-    model::{Route, Service, is_inline_service},
+    model::{Route, Service},
     routing::{
         CompiledRoute, Fallback, FallbackFacts, PlainRoutes, is_default_route, overlap, private_ranges, sort_routes,
     },
@@ -73,10 +73,9 @@ fn is_whole(selector: &Selector) -> bool {
 /// Returns the private networks that peers route to this host, and that its default route would send to its provider. What the
 /// host offers is judged with its offers, and what it routes itself may continue to another peer.
 pub(super) fn unrouted(desired: &Desired, compiled: &Compiled, routes: &PlainRoutes) -> Vec<IpNet> {
-    let incoming = desired
-        .services
-        .iter()
-        .filter(|service| Some(service.body.target_peer_id) == desired.local && !is_inline_service(&service.body));
+    let incoming = desired.services.iter().filter(|service| {
+        Some(service.body.target_peer_id) == desired.local && !desired.inline.services.contains(&service.id)
+    });
     let (open, judged): (Vec<&Service>, Vec<&Service>) =
         incoming.partition(|service| desired.open_services.contains(&service.id));
     if judged.is_empty() {

@@ -3,7 +3,62 @@
 
 use super::desired::{Compiled, Desired};
 use arctic_cluster::license::IP_TUNNEL;
-use arctic_core::model::ServiceId;
+use arctic_core::{
+    model::{OptionsByService, PeerId, Route, RouteKind, Service, ServiceId},
+    routing::{CompiledRoute, InlineRoute, InlineTable, is_single_address},
+};
+
+/// Returns the inline peer at the other end of a service that the operator has made. One that fails closed needs its tunnel.
+fn other_end(table: &InlineTable, local: PeerId, Service { body, .. }: &Service) -> Option<PeerId> {
+    let other = if body.source_peer_id == local { body.target_peer_id } else { body.source_peer_id };
+    let is_plain =
+        !body.automatic && !body.fail_closed && !body.requires_interface && body.fallback_peer_ids.is_empty();
+    (is_plain && body.has_end(local) && table.peers.contains_key(&other)).then_some(other)
+}
+
+/// Returns whether a route of such a service leads to an address that its target offers inline.
+fn leads_to_server(table: &InlineTable, other: PeerId, is_outgoing: bool, route: &Route) -> bool {
+    route.dest_cidr.filter(|dest| is_single_address(*dest)).is_some_and(|dest| match is_outgoing {
+        true => table.peers[&other].addresses.contains(&dest.addr()),
+        false => table.own.as_ref().is_some_and(|own| own.with_offered(dest.addr()).is_some()),
+    })
+}
+
+/// Gives each inline peer the routes between it and this host.
+pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &OptionsByService) {
+    let mut found = vec![];
+    for service in desired.services.iter().filter(|service| !desired.pause.covers(service.id)) {
+        let Some(other) = other_end(&desired.inline, local, service) else { continue };
+        let is_outgoing = service.body.source_peer_id == local;
+        for route in &service.body.routes {
+            let is_direct = options.get(&service.id).is_some_and(|options| options.is(route.id, RouteKind::Direct));
+            if is_direct || leads_to_server(&desired.inline, other, is_outgoing, route) {
+                let (source, dest, ports) = (route.source_cidr, route.dest_cidr, route.ports.clone());
+                let rank = CompiledRoute::new(service, route).rank();
+                found.push((
+                    rank,
+                    other,
+                    InlineRoute { service: service.id, is_outgoing, is_direct, source, dest, ports },
+                ));
+            }
+        }
+    }
+
+    found.sort_by_key(|(rank, ..)| *rank);
+    for (_, other, route) in found {
+        desired.inline.peers.entry(other).and_modify(|peer| peer.routes.push(route));
+    }
+}
+
+/// Keeps those routes from making a tunnel. A service that has no others needs none of a gateway's rules.
+pub(super) fn withdraw_routes(Desired { services, inline, .. }: &mut Desired, local: PeerId) {
+    for service in services {
+        let Some(other) = other_end(inline, local, service) else { continue };
+        let is_outgoing = service.body.source_peer_id == local;
+        service.body.routes.retain(|route| !leads_to_server(inline, other, is_outgoing, route));
+        inline.services.extend(service.body.routes.is_empty().then_some(service.id));
+    }
+}
 
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired) {
     let forwarding = &mut compiled.forwarding;

@@ -137,6 +137,8 @@ impl Source for StoreSource {
             Desired { revision, data_plane_runs, features, addresses, paths, cut_off, ..Desired::idle(Some(local)) };
         let rows = self.store.read(|v| {
             desired.services = Onward::concerning(local, &v.services()?);
+            desired.inline = v.inline_table(local, &desired.services)?;
+            desired.pause = v.pause()?;
             desired.apply_options(local, v.service_options()?);
             let own = desired.services.iter().filter(|service| service.body.source_peer_id == local);
             for service in own.filter(|service| !service.body.fallback_peer_ids.is_empty()) {
@@ -147,8 +149,6 @@ impl Source for StoreSource {
                     desired.masters.extend(masters.map(|(target, _)| (service.id, target)));
                 }
             }
-            desired.pause = v.pause()?;
-            desired.inline = v.inline_table(local, &desired.services)?;
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
             let record = site_record(v, local)?;
             let offered = record.site.advertise.iter().filter(|net| record.keep_addresses && is_single_address(**net));

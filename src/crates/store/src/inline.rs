@@ -4,7 +4,7 @@ use super::{StoreError, View};
 use arctic_cluster::membership;
 use arctic_core::{
     model::{CollectMap, InlineSettings, PeerId, Service, ServiceId, is_inline_service},
-    routing::{InlineHost, InlinePeer, InlineTable, is_routable_host},
+    routing::{InlineHost, InlinePeer, InlineTable, is_routable_host, is_single_address},
     wire::record::SiteRecord,
 };
 use std::{collections::BTreeMap, net::IpAddr};
@@ -40,10 +40,10 @@ fn covers(service: &Service, address: IpAddr) -> bool {
     service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(|network| network.contains(&address)))
 }
 
-/// Returns whether a member offers an address as its own, either inline or as a server with a tunnel.
-fn claims(record: &SiteRecord, address: IpAddr) -> bool {
-    record.inline.iter().flat_map(InlineSettings::offered).any(|offered| offered == address)
-        || record.site.advertise.contains(&address.into())
+/// Returns the addresses that a member offers as its own, either inline or as a server with a tunnel.
+fn claims(record: &SiteRecord) -> impl Iterator<Item = IpAddr> + '_ {
+    let single = record.site.advertise.iter().filter(|offer| is_single_address(**offer)).map(|offer| offer.addr());
+    record.inline.iter().flat_map(InlineSettings::offered).chain(single)
 }
 
 impl View<'_> {
@@ -56,6 +56,10 @@ impl View<'_> {
         let mut records = BTreeMap::new();
         for member in &members {
             records.insert(member.peer_id, membership::site_record(self, member.peer_id)?);
+        }
+        let mut claimants = BTreeMap::<IpAddr, Vec<PeerId>>::new();
+        for (peer, record) in &records {
+            claims(record).for_each(|address| claimants.entry(address).or_default().push(*peer));
         }
         let is_granted = |peer: PeerId, address: IpAddr| {
             !peer.is_restricted()
@@ -71,10 +75,8 @@ impl View<'_> {
             let Some(settings) = &records[&peer].inline else { continue };
 
             let bar = |address| {
-                let is_rival = |(other, record): &(&PeerId, &SiteRecord)| {
-                    **other != peer && claims(record, address) && is_granted(**other, address)
-                };
-                let rival = || records.iter().find(is_rival).map(|(other, _)| InlineBar::Shared(*other));
+                let is_rival = |other: &&PeerId| **other != peer && is_granted(**other, address);
+                let rival = || claimants.get(&address)?.iter().find(is_rival).map(|other| InlineBar::Shared(*other));
                 let guard =
                     || guards.iter().find(|s| covers(s, address)).map(|s| InlineBar::FailClosed(s.body.name.clone()));
                 let ungranted = (!is_granted(peer, address)).then_some(InlineBar::NotGranted);
@@ -92,22 +94,33 @@ impl View<'_> {
         Ok(InlineOffers { own: records.remove(&own).and_then(|record| record.inline), peers })
     }
 
-    /// Returns what the engines of this host need. `services` are those that concern it.
+    /// Returns what the engines of this host need, apart from the routes. `services` are those that concern it.
     pub fn inline_table(&self, own: PeerId, services: &[Service]) -> Result<InlineTable, StoreError> {
         let services =
             services.iter().filter(|service| is_inline_service(&service.body)).map(|service| service.id).collect();
-        let Some(InlineSettings { addresses, short_cut, .. }) = self.inline_settings(own)? else {
+        let Some(InlineSettings { addresses, short_cut, carry_near, .. }) = self.inline_settings(own)? else {
             return Ok(InlineTable { services, ..InlineTable::default() });
         };
 
         let pause = self.pause()?;
-        let peers = self.inline_offers(own)?.peers.into_iter().filter_map(|(peer, offers)| {
-            let (outgoing, incoming) = offers.outgoing.zip(offers.incoming)?;
+        let mut peers = BTreeMap::new();
+        for (peer, offers) in self.inline_offers(own)?.peers {
+            let Some((outgoing, incoming)) = offers.outgoing.zip(offers.incoming) else { continue };
+            let settings = self.inline_settings(peer)?.unwrap_or_default();
             let free = offers.addresses.into_iter().filter(|(_, bar)| bar.is_none());
-            let addresses = free.map(|(address, _)| address).collect();
-            Some((peer, InlinePeer { addresses, outgoing, incoming, is_paused: pause.covers(outgoing) }))
-        });
-        Ok(InlineTable { own: Some(InlineHost { addresses, short_cut }), peers: peers.collect_map(), services })
+            let translated = settings.addresses.iter().filter(|address| address.offered != address.local);
+            let known = InlinePeer {
+                addresses: free.map(|(address, _)| address).collect(),
+                outgoing,
+                incoming,
+                is_paused: pause.covers(outgoing),
+                carries_near: settings.carry_near,
+                behind_nat: translated.map(|address| address.offered).collect(),
+                routes: vec![],
+            };
+            peers.insert(peer, known);
+        }
+        Ok(InlineTable { own: Some(InlineHost { addresses, short_cut, carries_near: carry_near }), peers, services })
     }
 
     /// Describes a setting that fails closed, if this host is an inline server and that setting contradicts it.

@@ -68,6 +68,10 @@ pub struct UpdateSite {
     pub inline_interfaces: Option<Vec<String>>,
     #[serde(default, with = "Parsed::<IpAddr>")]
     pub public_address: Option<IpAddr>,
+    #[serde(default, with = "Offers")]
+    pub public_addresses: Option<Vec<IpNet>>,
+    #[serde(default, with = "Flag")]
+    pub carry_near: Option<bool>,
     #[serde(default, with = "Flag")]
     pub short_cut: Option<bool>,
     #[serde(default, with = "Flag")]

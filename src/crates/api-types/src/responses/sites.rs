@@ -40,8 +40,12 @@ pub struct Site {
     pub inline: bool,
     /// Addresses that the peer offers to other inline servers
     pub inline_addresses: Vec<String>,
-    /// Whether the TCP connections of the inline server may take the proxy
+    /// Whether the TCP connections of the inline server may get early ACKs
     pub short_cut: bool,
+    /// Whether the inline server's traffic is carried even where that gains no speed; absent if not
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub carry_near: Option<bool>,
     /// Whether the cluster's administrators may change the inline server; absent if not
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]

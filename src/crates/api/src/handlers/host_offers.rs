@@ -9,7 +9,7 @@ use arctic_core::{
     model::{Code, Endpoint, OFFERS_MAX, Refused},
     routing::{is_private, is_routable_host, is_single_address},
 };
-use arctic_host::kernel::UplinkFacts;
+use arctic_host::kernel::{LOOPBACK, UplinkFacts};
 use arctic_reconcile::samples::TUNNEL_PREFIX;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -34,7 +34,7 @@ impl HostOffers {
         let mut own = BTreeSet::from_iter(chosen.iter().copied().flat_map(addresses));
         let mut notices = inline_peer_notices(r)?;
         if let Some(private) = own.first().copied().filter(|ip| names.is_empty() && ip.is_ipv4() && is_private(*ip)) {
-            match public_address(r, &links, &given)? {
+            match public_addresses(r, &links, &given)?.into_iter().find(IpAddr::is_ipv4) {
                 // The other server's network may use the same private address.
                 Some(public) => own = own.into_iter().map(|ip| if ip == private { public } else { ip }).collect(),
                 None => notices.push(private_address_notice(private)),
@@ -125,25 +125,26 @@ pub(super) fn choose<'a>(
     }
 }
 
-/// Returns the IPv4 address that NAT maps to this host. Only the operator can tell that, because an endpoint which peers have
+/// Returns the addresses that NAT maps to this host. Only the operator can tell that, because an endpoint which peers have
 /// merely seen may be shared with other machines.
-pub(super) fn public_address(r: &Request, links: &[UplinkFacts], given: &[IpNet]) -> Result<Option<IpAddr>, Refused> {
+pub(super) fn public_addresses(r: &Request, links: &[UplinkFacts], given: &[IpNet]) -> Result<Vec<IpAddr>, Refused> {
     let own = r.identity()?.peer_id;
     let store = r.node().store();
     let endpoints = store.read(|v| v.peer(own))?.map(|row| row.all_endpoints()).unwrap_or_default();
     let record = store.read(|v| membership::site_record(v, own))?;
-    let inline = record.inline.and_then(|inline| inline.public_address).map(IpNet::from);
+    let inline = Vec::from_iter(record.inline.iter().flat_map(|inline| inline.public_addresses()).map(IpNet::from));
 
     // An earlier private offer is an address that an interface has had.
     let earlier = record.site.advertise.iter().filter(|offer| !is_private(offer.addr())).chain(&inline);
     let named = given.iter().chain(earlier).filter(|offer| is_single_address(**offer)).map(IpNet::addr);
     let announced = named.filter(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
-    let mut candidates = announced.chain(r.node().config().advertise_endpoints.iter().filter_map(Endpoint::ip));
-    Ok(candidates.find(|ip| ip.is_ipv4() && links.iter().flat_map(addresses).all(|own| own != *ip)))
+    let candidates = announced.chain(r.node().config().advertise_endpoints.iter().filter_map(Endpoint::ip));
+    let mut seen = BTreeSet::from_iter(links.iter().flat_map(addresses));
+    Ok(candidates.filter(|ip| seen.insert(*ip)).collect())
 }
 
 pub(super) fn is_vpn(facts: &UplinkFacts) -> bool {
-    facts.link.mac.is_none() && facts.default_routes.is_empty()
+    facts.link.mac.is_none() && facts.default_routes.is_empty() && facts.link.name != LOOPBACK
 }
 
 /// Refuses addresses outside a VPN through which this host reaches a peer. Arctic would capture the VPN's own packets, and each

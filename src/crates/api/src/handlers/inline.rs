@@ -1,6 +1,6 @@
 //! The part of `PUT /v1/site` that makes a host an inline server, or ends that (sites.md §4).
 
-use super::host_offers::{choose, is_vpn, offerable_links, private_address_notice, public_address, wait_for_offers};
+use super::host_offers::{choose, is_vpn, offerable_links, private_address_notice, public_addresses, wait_for_offers};
 use crate::{answer::invalid, request::Request};
 use arctic_api_types::requests::UpdateSite;
 use arctic_cluster::membership;
@@ -9,10 +9,13 @@ use arctic_core::{
     routing::{is_private, is_single_address},
     wire::record::SiteRecord,
 };
-use arctic_host::kernel::UplinkFacts;
+use arctic_host::kernel::{LOOPBACK, UplinkFacts};
 use arctic_node::inline_addresses_for;
 use ipnet::IpNet;
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 /// What a request does to the host's inline settings.
 pub(super) enum InlineChange {
@@ -20,6 +23,7 @@ pub(super) enum InlineChange {
     Update {
         short_cut: Option<bool>,
         managed: Option<bool>,
+        carry_near: Option<bool>,
     },
     /// The new settings, and all of the host's own addresses.
     TurnOn(InlineSettings, BTreeSet<IpAddr>),
@@ -31,7 +35,7 @@ impl InlineChange {
         let old = r.node().store().read(|v| v.inline_settings(own))?;
         let turns_on = request.inline.unwrap_or(request.inline_interfaces.is_some());
         let turns_off = request.inline == Some(false) || request.advertise_interfaces.is_some();
-        let (short_cut, managed) = (request.short_cut, request.managed);
+        let UpdateSite { short_cut, managed, carry_near, .. } = *request;
         match (turns_on, turns_off) {
             (true, true) => {
                 Err(invalid("a server is either inline or has a tunnel, so give only --inline or --host-to-host"))
@@ -41,10 +45,14 @@ impl InlineChange {
             (false, false) if old.is_none() && short_cut.is_some() => {
                 Err(invalid("only an inline server has a short cut").with_hint("arctic up --inline"))
             }
+            (false, false) if old.is_none() && carry_near.is_some() => {
+                Err(invalid("--carry-near applies only to an inline server")
+                    .with_hint("arctic up --inline --carry-near"))
+            }
             (false, false) if old.is_none() && managed.is_some() => Err(invalid(
                 "--managed applies only to an inline server; administrators manage every other host anyway",
             )),
-            (false, false) => Ok(Self::Update { short_cut, managed }),
+            (false, false) => Ok(Self::Update { short_cut, managed, carry_near }),
         }
     }
 
@@ -54,18 +62,23 @@ impl InlineChange {
         check_one_layer(&choose(&links, &interfaces, "--inline")?)?;
         wait_for_offers(r).await?;
 
-        let given = Vec::from_iter(request.public_address.map(IpNet::from));
+        let given = request
+            .public_address
+            .map(IpNet::from)
+            .into_iter()
+            .chain(request.public_addresses.iter().flatten().copied());
         let mut settings = InlineSettings {
             interfaces,
-            public_address: public_address(r, &links, &given)?,
+            carry_near: request.carry_near.unwrap_or(old.carry_near),
             short_cut: request.short_cut.unwrap_or(old.short_cut),
             managed: request.managed.unwrap_or(old.managed),
             ..old
         };
-        settings.addresses = inline_addresses_for(&settings, &links);
+        settings.set_public_addresses(&public_addresses(r, &links, &Vec::from_iter(given))?);
+        settings.addresses = inline_addresses_for(&settings, &links, &BTreeMap::new());
 
         let on_links = links.iter().flat_map(|facts| facts.link.set_addresses()).map(|network| network.addr());
-        let own_addresses = on_links.chain(settings.public_address).collect();
+        let own_addresses = on_links.chain(settings.public_addresses()).collect();
         Ok(Self::TurnOn(settings, own_addresses))
     }
 
@@ -77,9 +90,10 @@ impl InlineChange {
     pub(crate) fn apply(self, record: &mut SiteRecord) {
         match self {
             Self::TurnOff => record.inline = None,
-            Self::Update { short_cut, managed } => {
+            Self::Update { short_cut, managed, carry_near } => {
                 if let Some(settings) = &mut record.inline {
                     settings.short_cut = short_cut.unwrap_or(settings.short_cut);
+                    settings.carry_near = carry_near.unwrap_or(settings.carry_near);
                     settings.managed = managed.unwrap_or(settings.managed);
                 }
             }
@@ -102,7 +116,8 @@ impl InlineChange {
 
 /// Refuses a VPN together with an interface on which it may run. The session could take the VPN, whose packets it would carry.
 fn check_one_layer(chosen: &[&UplinkFacts]) -> Result<(), Refused> {
-    let find = |wanted: bool| chosen.iter().find(|facts| is_vpn(facts) == wanted).map(|facts| &facts.link.name);
+    let uplinks = || chosen.iter().filter(|facts| facts.link.name != LOOPBACK);
+    let find = |wanted: bool| uplinks().find(|facts| is_vpn(facts) == wanted).map(|facts| &facts.link.name);
     let Some((vpn, other)) = find(true).zip(find(false)) else { return Ok(()) };
     let refusal =
         invalid(format!("Arctic cannot be inline on both the VPN {vpn} and {other}, on which that VPN may run"));

@@ -176,6 +176,7 @@ fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Site, S
         granted: grants.get(&peer.peer_id).map(texts),
         inline: inline.is_some(),
         inline_addresses: texts(inline.iter().flat_map(|inline| inline.offered()).map(IpNet::from)),
+        carry_near: inline.as_ref().is_some_and(|inline| inline.carry_near).then_some(true),
         managed: inline.as_ref().is_some_and(|inline| inline.managed).then_some(true),
         fail_open: options.fail_open.then_some(true),
         short_cut: inline.is_some_and(|inline| inline.short_cut),

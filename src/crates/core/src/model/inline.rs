@@ -4,8 +4,8 @@ use super::ServiceBody;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// The most addresses that one inline server offers. Each peer tests each of them once a second.
-pub const INLINE_ADDRESSES_MAX: usize = 32;
+/// The most addresses that one inline server offers.
+pub const INLINE_ADDRESSES_MAX: usize = 512;
 
 /// Returns whether a service joins two inline servers. Every other automatic service has a route.
 pub fn is_inline_service(body: &ServiceBody) -> bool {
@@ -18,8 +18,13 @@ pub fn is_inline_service(body: &ServiceBody) -> bool {
 pub struct InlineSettings {
     /// The interfaces that the operator has named. An empty list stands for those with a default route.
     pub interfaces: Vec<String>,
-    /// The address that 1:1 NAT maps to this host.
+    /// The first address that 1:1 NAT maps to this host, and the others.
     pub public_address: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub further_public_addresses: Vec<IpAddr>,
+    /// Whether traffic is carried even where that gains no speed. A server that was inline in 0.7.0 has always done so.
+    #[serde(default = "as_in_0_7_0")]
+    pub carry_near: bool,
     /// Whether TCP connections may get early ACKs.
     pub short_cut: bool,
     /// Whether the cluster's administrators may change the server.
@@ -29,13 +34,34 @@ pub struct InlineSettings {
     pub addresses: Vec<InlineAddress>,
 }
 
+fn as_in_0_7_0() -> bool {
+    true
+}
+
 impl Default for InlineSettings {
     fn default() -> Self {
-        Self { interfaces: vec![], public_address: None, short_cut: true, managed: false, addresses: vec![] }
+        Self {
+            interfaces: vec![],
+            public_address: None,
+            further_public_addresses: vec![],
+            carry_near: false,
+            short_cut: true,
+            managed: false,
+            addresses: vec![],
+        }
     }
 }
 
 impl InlineSettings {
+    pub fn public_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.public_address.iter().chain(&self.further_public_addresses).copied()
+    }
+
+    pub fn set_public_addresses(&mut self, addresses: &[IpAddr]) {
+        self.public_address = addresses.first().copied();
+        self.further_public_addresses = addresses.iter().skip(1).copied().collect();
+    }
+
     pub fn offered(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.addresses.iter().take(INLINE_ADDRESSES_MAX).map(|address| address.offered)
     }
@@ -70,6 +96,16 @@ pub enum OnWire {
     NotCaptured,
     /// The peer takes none of this host's addresses in the same family.
     NotAccepted,
+    /// The peer runs 0.7.0, which cannot show that the wire passes a flow.
+    PeerTooOld,
+    /// The path drops packets of the size that a session needs.
+    SmallMtu,
+    /// The peer is near, and the path loses nothing.
+    Near,
+    /// TCP gets much more of the path than UDP does.
+    Throttled,
+    /// A direct route covers the address.
+    Direct,
 }
 
 /// Why a TCP connection between inline servers gets no early ACKs. The discriminant is its code between the agents.

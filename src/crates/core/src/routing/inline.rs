@@ -1,6 +1,10 @@
 //! What the engines need to know about inline servers (sites.md §4).
 
-use crate::model::{InlineAddress, PeerId, ServiceId};
+use crate::{
+    model::{Destination, InlineAddress, PeerId, Ports, ServiceId},
+    wire::inline::Flow,
+};
+use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -11,7 +15,7 @@ pub struct InlineTable {
     /// This host's part, if it is an inline server and its license allows that.
     pub own: Option<InlineHost>,
     pub peers: BTreeMap<PeerId, InlinePeer>,
-    /// The services between inline servers. They have no routes, and need none of a gateway's rules and settings.
+    /// The services between inline servers. They capture nothing, and need none of a gateway's rules and settings.
     pub services: BTreeSet<ServiceId>,
 }
 
@@ -19,6 +23,7 @@ pub struct InlineTable {
 pub struct InlineHost {
     pub addresses: Vec<InlineAddress>,
     pub short_cut: bool,
+    pub carries_near: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +35,56 @@ pub struct InlinePeer {
     /// The service of the flows that begin on the peer.
     pub incoming: ServiceId,
     pub is_paused: bool,
+    pub carries_near: bool,
+    /// The addresses that NAT maps to the peer.
+    pub behind_nat: BTreeSet<IpAddr>,
+    /// The operator's routes between the two servers, most preferred first.
+    pub routes: Vec<InlineRoute>,
+}
+
+/// A route between two inline servers. It makes no tunnel, but gives its traffic to its service or to the wire.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InlineRoute {
+    pub service: ServiceId,
+    /// Whether its clients are on this host.
+    pub is_outgoing: bool,
+    pub is_direct: bool,
+    pub source: Option<IpNet>,
+    pub dest: Option<IpNet>,
+    pub ports: Ports,
+}
+
+impl InlineRoute {
+    fn covers(&self, local: IpAddr, remote: IpAddr) -> bool {
+        let (client, server) = if self.is_outgoing { (local, remote) } else { (remote, local) };
+        self.source.is_none_or(|net| net.contains(&client)) && self.dest.is_none_or(|net| net.contains(&server))
+    }
+
+    fn matches(&self, Flow { protocol, local, remote }: Flow) -> bool {
+        let server = if self.is_outgoing { remote } else { local };
+        self.covers(local.ip(), remote.ip())
+            && self.ports.matches(Destination { ip: server.ip(), protocol, port: Some(server.port()) })
+    }
+}
+
+impl InlinePeer {
+    /// Returns whether a direct route leaves a flow on the wire. The flow has the offered addresses.
+    pub fn is_direct(&self, flow: Flow) -> bool {
+        self.routes.iter().find(|route| route.matches(flow)).is_some_and(|route| route.is_direct)
+    }
+
+    /// Returns whether that holds for all flows between two offered addresses.
+    pub fn is_all_direct(&self, local: IpAddr, remote: IpAddr) -> bool {
+        let mut covering = self.routes.iter().filter(|route| route.covers(local, remote));
+        covering.find(|route| !route.is_direct || route.ports.is_any()).is_some_and(|route| route.is_direct)
+    }
+
+    /// Returns the service of a flow.
+    pub fn service_of(&self, flow: Flow, has_local_client: bool) -> ServiceId {
+        let mut routes = self.routes.iter().filter(|route| route.is_outgoing == has_local_client && !route.is_direct);
+        let automatic = if has_local_client { self.outgoing } else { self.incoming };
+        routes.find(|route| route.matches(flow)).map_or(automatic, |route| route.service)
+    }
 }
 
 impl InlineHost {

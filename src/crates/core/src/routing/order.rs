@@ -66,7 +66,7 @@ impl CompiledRoute {
 
     /// Returns the route's sort key, with one element for each precedence rule (`Criterion`) except the final
     /// tie-break by service ID and route ID. A smaller key is preferred.
-    pub(super) fn rank(&self) -> [u32; 7] {
+    pub fn rank(&self) -> [u32; 7] {
         let longer = |net: Option<IpNet>| u32::MAX - net.map_or(0, |net| net.prefix_len().into());
         let cidrs = match (self.source, self.dest) {
             (Some(_), Some(_)) => 0,

@@ -2,21 +2,34 @@
 //!
 //! | Message | Way | Format |
 //! |---|---|---|
-//! | [`AddressChallenge`] | Plain UDP to an offered address | `magic:8 from:16 to:16 nonce:16` |
+//! | [`AddressChallenge`] | Plain UDP to an offered address | `magic:8 from:16 to:16 nonce:16 address:16 known_report:u32`, and padding if it is large |
 //! | The capture probe | Like a challenge, but its sender captures it | `magic:8` |
 //! | [`Report`] | A datagram of the session | `magic:8 stance:u8 has_echo:u8 nonce:16`, then `length:u8 address` for each address |
+//! | [`Echo`] | A datagram of the session | `magic:8 nonce:16` |
+//! | A probe | Plain IP, with the addresses and ports of a flow | The headers of one of its packets, with [`PROBE_ID`] |
+//! | [`Verdict`] | A datagram of the session | `magic:8 kind:u8 routers:u8 protocol:u8`, then the [ends](put_ends) of its flow |
 //! | [`Notice`] | A datagram of the session | `magic:8 kind:u8`, then the [ends](put_ends) of its connection |
 //! | An IP packet | A datagram of the session | The packet, followed by one byte for its [`Tag`] |
 
 use super::ip::{TcpEnds, address, octets};
 use crate::model::{Doubt, PeerId};
+use sha2::{Digest, Sha256};
 use std::net::{IpAddr, SocketAddr};
 
-/// The whole payload of the datagram with which an agent renews its lease, and tests that it captures packets.
+/// The whole payload of the datagram with which an agent tests that it captures packets.
 pub const CAPTURE_PROBE: [u8; 8] = *b"\0ac\0take";
 const CHALLENGE: &[u8] = b"\0ac\0addr";
 const REPORT: &[u8] = b"\0ac\0wire";
 const NOTICE: &[u8] = b"\0ac\0lost";
+const ECHO: &[u8] = b"\0ac\0echo";
+const VERDICT: &[u8] = b"\0ac\0flow";
+/// The size of a large challenge, which is the UDP payload of the smallest packet that IPv6 must pass.
+const LARGE_CHALLENGE_BYTES: usize = 1232;
+
+/// The identification of an IPv4 probe, and the flow label of an IPv6 one.
+pub const PROBE_ID: u16 = 0xac71;
+/// A probe other than a SYN has at most this many bytes after its IP header.
+pub const SHORT_PROBE_BYTES: usize = 20;
 
 pub type Nonce = [u8; 16];
 
@@ -31,17 +44,55 @@ pub struct AddressChallenge {
     pub from: PeerId,
     pub to: PeerId,
     pub nonce: Nonce,
+    /// It is `None` in the challenge of 0.7.0.
+    pub asked: Option<Asked>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Asked {
+    /// The address to which the challenge was sent. NAT may have replaced it.
+    pub address: IpAddr,
+    /// The [digest](Report::digest) of the receiver's last report. An [`Echo`] suffices while that is up to date.
+    pub known_report: u32,
+    pub is_large: bool,
 }
 
 impl AddressChallenge {
     pub fn encode(&self) -> Vec<u8> {
-        [CHALLENGE, &self.from.to_bytes(), &self.to.to_bytes(), &self.nonce].concat()
+        let mut out = [CHALLENGE, &self.from.to_bytes(), &self.to.to_bytes(), &self.nonce].concat();
+        if let Some(Asked { address, known_report, is_large }) = self.asked {
+            put_address(&mut out, address);
+            out.extend(known_report.to_be_bytes());
+            out.resize(if is_large { LARGE_CHALLENGE_BYTES } else { out.len() }, 0);
+        }
+        out
     }
 
     pub fn decode(datagram: &[u8]) -> Option<Self> {
         let (&from, rest) = datagram.strip_prefix(CHALLENGE)?.split_first_chunk()?;
         let (&to, rest) = rest.split_first_chunk()?;
-        Some(Self { from: PeerId::from_bytes(from), to: PeerId::from_bytes(to), nonce: *rest.first_chunk()? })
+        let (&nonce, mut rest) = rest.split_first_chunk()?;
+
+        let asked = take_address(&mut rest).zip(rest.split_first_chunk()).map(|(address, (&digest, padding))| Asked {
+            address,
+            known_report: u32::from_be_bytes(digest),
+            is_large: !padding.is_empty(),
+        });
+        Some(Self { from: PeerId::from_bytes(from), to: PeerId::from_bytes(to), nonce, asked })
+    }
+}
+
+/// The response to a challenge whose sender has the latest report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Echo(pub Nonce);
+
+impl Echo {
+    pub fn encode(self) -> Vec<u8> {
+        [ECHO, &self.0].concat()
+    }
+
+    pub fn decode(datagram: &[u8]) -> Option<Self> {
+        Some(Self(*datagram.strip_prefix(ECHO)?.first_chunk()?))
     }
 }
 
@@ -52,6 +103,9 @@ pub enum Stance {
     Ready = 0,
     Paused = 1,
     Stopping = 2,
+    /// It is ready, but sees no gain itself.
+    Near = 3,
+    Throttled = 4,
 }
 
 /// What an inline server tells a peer in response to a challenge, and whenever the content changes.
@@ -69,6 +123,12 @@ impl Report {
         datagram.starts_with(REPORT)
     }
 
+    /// Returns a number other than zero that changes with the report.
+    pub fn digest(&self) -> u32 {
+        let hash = Sha256::digest(self.encode());
+        u32::from_be_bytes([hash[0] | 1, hash[1], hash[2], hash[3]])
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let head = [self.stance as u8, self.echo.is_some().into()];
         let mut out = [REPORT, &head, &self.echo.unwrap_or_default()].concat();
@@ -81,7 +141,8 @@ impl Report {
 
     pub fn decode(datagram: &[u8]) -> Option<Self> {
         let (&[stance, has_echo], rest) = datagram.strip_prefix(REPORT)?.split_first_chunk()?;
-        let stance = [Stance::Ready, Stance::Paused, Stance::Stopping].into_iter().nth(stance.into())?;
+        let stances = [Stance::Ready, Stance::Paused, Stance::Stopping, Stance::Near, Stance::Throttled];
+        let stance = stances.into_iter().nth(stance.into())?;
         let (&nonce, mut rest) = rest.split_first_chunk()?;
 
         let mut accepts = vec![];
@@ -98,24 +159,86 @@ pub const ENDS_BYTES: usize = 2 * (16 + 2);
 /// Names a connection to the other agent by its offered addresses: `address:16 port:u16` of the local end, then of the remote one.
 pub fn put_ends(out: &mut Vec<u8>, ends: TcpEnds) {
     for end in [ends.local, ends.remote] {
-        let address = match end.ip() {
-            IpAddr::V4(address) => address.to_ipv6_mapped(),
-            IpAddr::V6(address) => address,
-        };
-        out.extend(address.octets());
+        put_address(out, end.ip());
         out.extend(end.port().to_be_bytes());
     }
+}
+
+fn put_address(out: &mut Vec<u8>, address: IpAddr) {
+    out.extend(match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+        IpAddr::V6(address) => address.octets(),
+    });
+}
+
+fn take_address(bytes: &mut &[u8]) -> Option<IpAddr> {
+    Some(IpAddr::from(*bytes.split_off(..16)?.first_chunk::<16>()?).to_canonical())
 }
 
 /// Reads what the other agent has written with [`put_ends`], whose local end is the remote one here.
 pub fn take_ends(bytes: &mut &[u8]) -> Option<TcpEnds> {
     let mut take_end = || {
-        let address = IpAddr::from(*bytes.split_off(..16)?.first_chunk::<16>()?).to_canonical();
+        let address = take_address(bytes)?;
         Some(SocketAddr::new(address, u16::from_be_bytes(*bytes.split_off(..2)?.first_chunk()?)))
     };
     let remote = take_end()?;
     let local = take_end()?;
     (local.is_ipv4() == remote.is_ipv4()).then_some(TcpEnds { local, remote })
+}
+
+/// The protocol and the ends of a flow, as one host sees them. A protocol without ports has the port 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow {
+    pub protocol: u8,
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+}
+
+/// What the agents tell each other about the probe of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The sender of the probe asks whether it has arrived.
+    Wanted,
+    Passed {
+        routers: u8,
+    },
+    Missing,
+    /// The probe of an open TCP connection has arrived.
+    PassedInMidStream,
+    /// Datagrams have arrived for which their receiver has no probe.
+    Unknown,
+    /// The sender has left an open TCP connection to the wire.
+    OnWire,
+}
+
+impl Verdict {
+    pub fn encode(self, Flow { protocol, local, remote }: Flow) -> Vec<u8> {
+        let [kind, routers] = match self {
+            Self::Wanted => [0, 0],
+            Self::Passed { routers } => [1, routers],
+            Self::Missing => [2, 0],
+            Self::PassedInMidStream => [3, 0],
+            Self::Unknown => [4, 0],
+            Self::OnWire => [5, 0],
+        };
+        let mut out = [VERDICT, &[kind, routers, protocol]].concat();
+        put_ends(&mut out, TcpEnds { local, remote });
+        out
+    }
+
+    pub fn decode(datagram: &[u8]) -> Option<(Self, Flow)> {
+        let (&[kind, routers, protocol], mut rest) = datagram.strip_prefix(VERDICT)?.split_first_chunk()?;
+        let kinds = [
+            Self::Wanted,
+            Self::Passed { routers },
+            Self::Missing,
+            Self::PassedInMidStream,
+            Self::Unknown,
+            Self::OnWire,
+        ];
+        let TcpEnds { local, remote } = take_ends(&mut rest)?;
+        Some((kinds.into_iter().nth(kind.into())?, Flow { protocol, local, remote }))
+    }
 }
 
 /// What the agents tell each other about a connection that cannot go on.
@@ -150,10 +273,20 @@ pub enum Pin {
     Busy = 1,
     /// It captures them in the same way, and drops them once the lease has ended, because the agent has acknowledged bytes.
     Held = 2,
+    /// It leaves them on the wire, even if those addresses are taken.
+    Wire = 3,
+    /// It captures them while the agent runs, because the wire has not been shown to pass them.
+    Kept = 4,
+}
+
+/// Returns the sequence and the acknowledgement number of the segment by which an agent renews its lease.
+pub fn lease_password(mut secret: [u8; 8]) -> [u8; 8] {
+    secret[7] = u8::MAX;
+    secret
 }
 
 impl Pin {
-    pub const ALL: [Self; 3] = [Self::Free, Self::Busy, Self::Held];
+    pub const ALL: [Self; 5] = [Self::Free, Self::Busy, Self::Held, Self::Wire, Self::Kept];
 
     /// Returns the sequence and the acknowledgement number of the segment by which an agent sets this pin.
     pub fn password(self, mut secret: [u8; 8]) -> [u8; 8] {
@@ -208,11 +341,21 @@ mod tests {
 
     #[test]
     fn messages_survive_their_encoding_and_truncated_ones_are_rejected() {
-        let challenge =
-            AddressChallenge { from: PeerId::from_bytes([1; 16]), to: PeerId::from_bytes([2; 16]), nonce: [3; 16] };
+        let challenge = AddressChallenge {
+            from: PeerId::from_bytes([1; 16]),
+            to: PeerId::from_bytes([2; 16]),
+            nonce: [3; 16],
+            asked: None,
+        };
         let bytes = challenge.encode();
         assert_eq!(AddressChallenge::decode(&bytes), Some(challenge));
         assert!((0..bytes.len()).all(|length| AddressChallenge::decode(&bytes[..length]).is_none()));
+
+        for is_large in [false, true] {
+            let asked = Some(Asked { address: "192.0.2.1".parse().unwrap(), known_report: 7, is_large });
+            let longer = AddressChallenge { asked, ..challenge };
+            assert_eq!(AddressChallenge::decode(&longer.encode()), Some(longer));
+        }
 
         let accepts = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
         let report = Report { stance: Stance::Paused, echo: Some([4; 16]), accepts };

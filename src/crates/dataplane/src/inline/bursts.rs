@@ -4,6 +4,7 @@
 use super::{
     Running,
     connections::{Followed, Produced, Route, State},
+    flows::Placed,
     streams::{READY_FOR, Ready, write_start},
 };
 use crate::{
@@ -28,6 +29,7 @@ use arctic_transport::inline::{
 use std::{
     future::poll_fn,
     io,
+    net::SocketAddr,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
@@ -43,7 +45,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const UNPIN_WITHIN: Duration = Duration::from_secs(5);
 /// The pause before a stream that has failed is replaced.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
-/// A peer counts as silent after this time plus one RTT. Even an idle one sends a report each second.
+/// A peer counts as silent after this time plus one RTT. A burst keeps the challenges going, so it responds each second.
 const SILENT_AFTER: Duration = Duration::from_millis(1500);
 /// How long after a burst the peer's last packets may arrive.
 const TRUSTED_FOR: Duration = Duration::from_secs(3);
@@ -89,6 +91,8 @@ struct Task {
 struct Placement {
     service: ServiceId,
     has_local_client: bool,
+    /// The service whose bandwidth limit applies to the leaving bytes.
+    limited_by: Placed,
 }
 
 impl Running {
@@ -156,9 +160,13 @@ impl Running {
         }
     }
 
-    /// Sets a pin with a segment that the table drops. If the table is missing, the local end ignores it as a stray reset.
-    fn write_pin(&self, ends: TcpEnds, pin: Pin) {
-        let password = u64::from_be_bytes(pin.password(self.secret));
+    pub(super) fn write_pin(&self, ends: TcpEnds, pin: Pin) {
+        self.write_password([ends.remote, ends.local], pin.password(self.secret));
+    }
+
+    /// Instructs the table with a segment that it drops. If the table is missing, the local end ignores it as a stray reset.
+    pub(super) fn write_password(&self, [remote, local]: [SocketAddr; 2], password: [u8; 8]) {
+        let password = u64::from_be_bytes(password);
         let head = Head {
             seq: Seq((password >> 32) as u32),
             ack: Seq(password as u32),
@@ -166,14 +174,16 @@ impl Running {
             hop_limit: 1,
             ..Head::default()
         };
-        if let Err(e) = self.wire.write(&head.write(ends.remote, ends.local, 0), &[]) {
-            tracing::debug!("cannot set the pin of the connection with {}: {e}", ends.remote);
+        if let Err(e) = self.wire.write(&head.write(remote, local, 0), &[]) {
+            tracing::debug!("cannot instruct the table about {remote}: {e}");
         }
     }
 
     fn place(&self, route: &Route) -> Option<Placement> {
-        let placed = lock(&self.packets).placement(route)?;
-        Some(Placement { service: placed.service, has_local_client: placed.to_target })
+        let packets = lock(&self.packets);
+        let placed = packets.placement(route)?;
+        let limited_by = packets.limit_of_leaving(self.source.local, route.peer, placed).unwrap_or(placed);
+        Some(Placement { service: placed.service, has_local_client: placed.to_target, limited_by })
     }
 
     fn open_burst(&self, route: &Route) -> Option<Outgoing> {
@@ -188,7 +198,7 @@ impl Running {
 
     /// Gives a stream the class and the transport of its connection, and returns its share of the bandwidth limit.
     fn configure(&self, stream: &KcpStream, route: &Route, placement: &Placement, ticket: u64) -> SendQuota {
-        let Placement { service, has_local_client } = *placement;
+        let Placement { service, has_local_client, limited_by } = *placement;
         let ends = route.offered_ends();
         let (client, server) = if has_local_client { (ends.local, ends.remote) } else { (ends.remote, ends.local) };
 
@@ -203,8 +213,8 @@ impl Running {
             stream.set_ticket(ticket);
         }
 
-        let limiters = self.source.shaper.limiters(service);
-        if has_local_client { limiters.quota_to_target() } else { limiters.quota_to_source() }
+        let limiters = self.source.shaper.limiters(limited_by.service);
+        if limited_by.to_target { limiters.quota_to_target() } else { limiters.quota_to_source() }
     }
 }
 

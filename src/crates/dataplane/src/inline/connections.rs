@@ -155,6 +155,11 @@ impl Connections {
 }
 
 impl State {
+    /// Returns whether a burst needs the peer's packets, even without a proof of their address.
+    pub(super) fn needs_packets(&self, now: Mono) -> bool {
+        self.task.is_some() || now < self.trusted_until
+    }
+
     /// Charges the held segments to the budget. The stream of a burst has a second copy of them.
     pub(super) fn charge(&mut self) {
         self.memory.set_backlog(2 * self.connection.held_bytes());

@@ -1,23 +1,25 @@
-//! Exchanges challenges and reports with the inline peers, and turns what they show into a plan for the wire.
+//! Exchanges challenges and reports with the inline peers, and applies the [plans](super::plans) that follow from them.
 
-use super::{Running, connections::Route};
+use super::{
+    Running,
+    admission::Remote,
+    plans::{Facts, Step, goodbye},
+};
 use crate::{lifecycle::Phase, session::Retained};
 use arctic_core::{
-    model::{Mono, OnWire, PeerId, Rng, Way, lock},
-    routing::{Forwarding, InlineHost, PeerPath},
-    wire::{
-        inline::{AddressChallenge, CAPTURE_PROBE, Report, Stance},
-        ip::{TCP, UDP},
-    },
+    model::{Mono, PeerId, TrafficClass, Way, lock},
+    routing::{Forwarding, InlineHost},
+    wire::inline::{AddressChallenge, CAPTURE_PROBE, Echo, Nonce, Report, lease_password},
 };
-use arctic_host::{
-    env::{DELIVERY_MAX, EngineSetup},
-    inline::WirePlan,
+use arctic_host::inline::WirePlan;
+use arctic_transport::inline::{
+    gain::Measured,
+    gate::{KEPT_RENEWAL, Standing},
+    neighbour::TICK,
 };
-use arctic_transport::inline::neighbour::{Neighbour, TICK};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -29,157 +31,23 @@ use tokio::{
 /// The flow of the reports in a session. The IDs of IP flows have only 32 bits.
 const REPORT_FLOW: u64 = 1 << 41;
 const SECOND: Duration = Duration::from_secs(1);
-/// How long the session with a former inline peer stays, even without a burst. That peer may have begun one before it knew.
-const PARTING_FOR: Duration = Duration::from_secs(3);
-
-pub(super) struct Control {
-    peers: BTreeMap<PeerId, Peer>,
-    rng: Rng,
-    own_ports: BTreeSet<(u8, u16)>,
-    /// The addresses that the previous process of a reload has taken, until the first plan has been made.
-    inherited: Option<BTreeSet<IpAddr>>,
-    /// This host's last settings as an inline server.
-    own: InlineHost,
-    /// The former inline peers whose bursts may still need their session, and when each has gone.
-    parting: BTreeMap<PeerId, (Mono, Option<Retained>)>,
-    is_stopping: bool,
-}
-
-#[derive(Default)]
-struct Peer {
-    neighbour: Neighbour,
-    /// The last report that the peer was sent without a challenge.
-    told: Report,
-    session: Option<Retained>,
-}
-
-/// What one step of the control loop has decided.
-#[derive(Default)]
-struct Step {
-    plan: WirePlan,
-    challenges: Vec<(SocketAddr, AddressChallenge)>,
-    reports: Vec<(PeerId, Report)>,
-    states: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
-    /// The remote addresses from which packets are accepted.
-    credible: BTreeSet<IpAddr>,
-}
-
-pub(super) fn own_ports(config: &EngineSetup) -> BTreeSet<(u8, u16)> {
-    let udp = config.ports.iptun;
-    let tcp = config.forbidden_ports.iter().filter(|port| **port != udp).chain([&config.ports.tproxy]);
-    tcp.map(|port| (TCP, *port)).chain([(UDP, udp)]).collect()
-}
-
-fn ports_of(path: &PeerPath) -> impl Iterator<Item = (u8, u16)> + '_ {
-    let ports = path.data_ports;
-    let api = path.endpoints.iter().map(|endpoint| (TCP, endpoint.port()));
-    api.chain([(TCP, ports.tproxy), (UDP, ports.iptun)])
-}
-
-impl Control {
-    pub(crate) fn new(rng: Rng, own_ports: BTreeSet<(u8, u16)>, inherited: Option<BTreeSet<IpAddr>>) -> Self {
-        Self {
-            peers: BTreeMap::new(),
-            rng,
-            own_ports,
-            inherited,
-            own: InlineHost::default(),
-            parting: BTreeMap::new(),
-            is_stopping: false,
-        }
-    }
-
-    /// Returns whether no peer can still have a burst that needs this host.
-    pub(crate) fn has_parted(&self) -> bool {
-        self.peers.is_empty() && self.parting.is_empty()
-    }
-
-    fn follow(&mut self, now: Mono, forwarding: &Forwarding, busy: &[Route]) {
-        if let Some(own) = &forwarding.inline.own {
-            self.own.clone_from(own);
-        }
-        let is_inline = |id: &PeerId| forwarding.inline.own.is_some() && forwarding.inline.peers.contains_key(id);
-        for (id, gone) in self.peers.extract_if(.., |id, _| !is_inline(id)) {
-            self.parting.insert(id, (now, gone.session));
-        }
-        self.parting.retain(|id, (since, _)| {
-            let limit = match forwarding.peers.contains_key(id) {
-                _ if busy.iter().all(|route| route.peer != *id) => PARTING_FOR,
-                true => Duration::MAX,
-                false => DELIVERY_MAX,
-            };
-            now.saturating_since(*since) < limit && !is_inline(id)
-        });
-
-        let inherited = self.inherited.take();
-        for (id, offers) in forwarding.inline.peers.iter().filter(|(id, _)| is_inline(id)) {
-            let neighbour = &mut self.peers.entry(*id).or_default().neighbour;
-            neighbour.set_offers(now, &offers.addresses, offers.is_paused);
-            if let Some(taken) = &inherited {
-                neighbour.inherit(now, taken, self.own.addresses.iter().map(|address| address.offered));
-            }
-        }
-    }
-
-    /// `busy` are the connections with a pin, which need their rules whatever has become of their addresses.
-    fn step(&mut self, now: Mono, local: PeerId, forwarding: &Forwarding, busy: &[Route]) -> Step {
-        self.follow(now, forwarding, busy);
-        let own = &self.own;
-        let mut step = Step::default();
-        step.plan.own.clone_from(&own.addresses);
-        step.plan.own_ports.clone_from(&self.own_ports);
-        step.plan.remote.extend(busy.iter().map(|route| route.ends.remote.ip()));
-        step.reports.extend(self.parting.keys().map(|id| (*id, goodbye())));
-
-        for (&id, peer) in &mut self.peers {
-            let Some(path) = forwarding.peers.get(&id) else { continue };
-            while let Some((address, nonce)) = peer.neighbour.poll_challenge(now, &mut self.rng) {
-                step.challenges
-                    .push(((address, path.data_ports.iptun).into(), AddressChallenge { from: local, to: id, nonce }));
-            }
-
-            let report = peer.report(now, self.is_stopping);
-            if report != peer.told {
-                peer.told = report.clone();
-                step.reports.push((id, report));
-            }
-
-            for (remote, state) in peer.neighbour.states(now) {
-                step.states.insert((id, remote), state);
-                step.credible.extend(Some(remote).filter(|remote| peer.neighbour.may_send_from(now, *remote)));
-                step.plan.remote.insert(remote);
-                step.plan.peer_ports.extend(ports_of(path).map(|(protocol, port)| (protocol, (remote, port).into())));
-                if state.is_none() && !self.is_stopping {
-                    let accepted = own.addresses.iter().filter(|own| peer.neighbour.is_accepted(own.offered));
-                    let sources = accepted.map(|own| own.local).filter(|local| local.is_ipv4() == remote.is_ipv4());
-                    step.plan.taken.extend(sources.map(|local| (local, remote)));
-                }
-            }
-        }
-        step
-    }
-}
-
-fn goodbye() -> Report {
-    Report { stance: Stance::Stopping, ..Report::default() }
-}
-
-impl Peer {
-    fn report(&self, now: Mono, is_stopping: bool) -> Report {
-        if is_stopping { goodbye() } else { self.neighbour.report(now) }
-    }
-}
+/// How long the status names a flow that has taken the wire although its peer is carried.
+const UNPROVEN_SHOWN_FOR: Duration = Duration::from_secs(60);
+/// A challenge is plain text, so it cannot change the pairing of a public address that another has confirmed within this time.
+const PAIRING_FIRM_FOR: Duration = Duration::from_secs(600);
 
 impl Running {
     /// Runs until this host is no inline server any more, and its last burst has ended.
     pub(super) async fn control(self: &Arc<Self>, plans: &watch::Sender<Option<WirePlan>>) {
         let mut forwarding = self.source.forwarding.clone();
-        let [mut tick, mut second] = [TICK, SECOND].map(interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        second.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let [mut tick, mut second, mut renewal] = [TICK, SECOND, KEPT_RENEWAL].map(interval);
+        for timer in [&mut tick, &mut second, &mut renewal] {
+            timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        }
 
-        let mut is_stopping = false;
+        let (mut is_stopping, mut is_awake) = (false, true);
         loop {
+            let mut used = BTreeSet::new();
             tokio::select! {
                 biased;
                 () = self.source.lifecycle.reached(Phase::is_stopping), if !is_stopping => {
@@ -187,31 +55,87 @@ impl Running {
                     self.say_goodbye();
                 }
                 Ok(()) = forwarding.changed() => {}
-                _ = tick.tick() => {}
+                _ = tick.tick(), if is_awake => {}
                 _ = second.tick() => {
-                    self.connections.expire(self.sessions().now());
-                    self.streams.expire(self.sessions().now());
-                    self.free_stale_pins();
-                    self.handle_second();
+                    self.keep_house(plans.borrow().as_ref());
+                    used = self.wire.used();
                 }
+                _ = renewal.tick() => self.keep_connections(|_| true),
                 () = self.news.notified() => {}
             }
             let snapshot = forwarding.borrow_and_update().clone();
             let has_left = snapshot.inline.own.is_none();
-            self.step(snapshot, plans);
+            is_awake = self.step(snapshot, used, plans);
             if has_left && lock(&self.control).has_parted() {
                 return;
             }
         }
     }
 
-    fn step(self: &Arc<Self>, forwarding: Arc<Forwarding>, plans: &watch::Sender<Option<WirePlan>>) {
+    /// Does what is due once a second.
+    fn keep_house(&self, plan: Option<&WirePlan>) {
+        let now = self.sessions().now();
+        self.connections.expire(now);
+        self.streams.expire(now);
+        lock(&self.admission).gate.expire(now);
+        self.free_stale_pins();
+        self.handle_second();
+
+        // Each interface renews the lease, so that a fault of one leaves the others working.
+        let Some(plan) = plan else { return };
+        let by_interface =
+            BTreeMap::from_iter(plan.own.iter().map(|own| ((&own.interface, own.local.is_ipv4()), own.local)));
+        for local in by_interface.into_values() {
+            let Some(remote) = plan.remote.iter().find(|remote| remote.is_ipv4() == local.is_ipv4()) else { continue };
+            self.write_password([*remote, local].map(|ip| (ip, 0).into()), lease_password(self.secret));
+        }
+    }
+
+    /// Pins the open connections with those of the addresses that the wire could carry as well.
+    fn keep_connections(self: &Arc<Self>, is_selected: impl Fn(IpAddr) -> bool) {
+        let is_unneeded = |(address, remote): (&IpAddr, &Remote)| {
+            (remote.standing == Standing::Unneeded && is_selected(*address)).then_some(*address)
+        };
+        let unneeded = BTreeSet::from_iter(lock(&self.admission).remotes.iter().filter_map(is_unneeded));
+        if !unneeded.is_empty() {
+            self.with_output(|out| {
+                self.with_gate(out, |gate| gate.keep_connections(|address| unneeded.contains(&address)))
+            });
+        }
+    }
+
+    /// Returns what the session with a peer knows about its path, with its smoothed RTT, if it works by UDP.
+    pub(super) fn measure(&self, peer: PeerId) -> Option<(Measured, Duration)> {
+        let report = self.sessions().report(peer)?;
+        let path = report.preferred().filter(|best| best.path.remote().is_some() && report.udp_silent_for.is_none())?;
+        let is_throttled = self.source.chooser.choice(peer, TrafficClass::Normal)?.throttle.is_some();
+        Some((Measured { round_trip_min: path.min_round_trip, is_throttled }, path.round_trip))
+    }
+
+    /// Returns whether anything may be due at the next tick.
+    fn step(
+        self: &Arc<Self>,
+        forwarding: Arc<Forwarding>,
+        used: BTreeSet<IpAddr>,
+        plans: &watch::Sender<Option<WirePlan>>,
+    ) -> bool {
         let sessions = self.sessions();
         let busy = Vec::from_iter(self.connections.busy().iter().map(|followed| followed.route));
         let lost = std::mem::take(&mut *lock(&self.lost));
+        let active = std::mem::take(&mut lock(&self.admission).active);
+        let facts = Facts {
+            now: sessions.now(),
+            local: self.source.local,
+            has_faults: self.status.borrow().faults.as_ref().is_none_or(|faults| !faults.is_empty()),
+            forwarding: &forwarding,
+            busy: &busy,
+            active,
+            used,
+            sessions: forwarding.inline.peers.keys().filter_map(|id| Some((*id, self.measure(*id)?))).collect(),
+        };
 
         let mut control = lock(&self.control);
-        let mut step = control.step(sessions.now(), self.source.local, &forwarding, &busy);
+        let Step { mut plan, challenges, reports, states, remotes, credible, is_awake } = control.step(&facts);
         for (id, peer) in
             control.peers.iter_mut().filter(|(_, peer)| !peer.session.as_ref().is_some_and(Retained::is_current))
         {
@@ -220,27 +144,58 @@ impl Running {
         let own = control.own.clone();
         drop(control);
 
-        lock(&self.packets).follow(forwarding, &own, step.credible);
+        lock(&self.packets).follow(forwarding, &own, credible);
+        self.follow_remotes(remotes);
         let mut policy = lock(&self.connections.policy);
         policy.is_on = own.short_cut;
-        policy.carried.clone_from(&step.plan.taken);
+        policy.carried.clone_from(&plan.taken);
         drop(policy);
 
-        step.plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));
-        step.plan.secret = self.secret;
-        step.plan.has_predecessor = sessions.has_predecessor();
+        plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));
+        plan.secret = self.secret;
+        plan.has_predecessor = sessions.has_predecessor();
         *lock(&self.lost) = self.reset_lost(lost);
 
-        let plan = Some(step.plan);
+        let plan = Some(plan);
         plans.send_if_modified(|known| std::mem::replace(known, plan) != *known);
-        self.status
-            .send_if_modified(|status| std::mem::replace(&mut status.addresses, step.states) != status.addresses);
+        self.status.send_if_modified(|status| std::mem::replace(&mut status.addresses, states) != status.addresses);
+        self.show_unproven(&own);
 
-        for (remote, challenge) in step.challenges {
-            self.sessions().send_plain(remote, &CAPTURE_PROBE);
-            self.sessions().send_plain(remote, &challenge.encode());
+        for (remote, challenge) in challenges {
+            sessions.send_plain(remote, &CAPTURE_PROBE);
+            sessions.send_plain(remote, &challenge.encode());
         }
-        step.reports.iter().for_each(|(peer, report)| self.send_report(*peer, report));
+        reports.iter().for_each(|(peer, report)| self.send_message(*peer, &report.encode()));
+        is_awake
+    }
+
+    /// Gives the gate the new standing of each address, before the kernel gets it.
+    fn follow_remotes(self: &Arc<Self>, remotes: BTreeMap<IpAddr, Remote>) {
+        let mut admission = lock(&self.admission);
+        let standing =
+            |known: &BTreeMap<IpAddr, Remote>, address: &IpAddr| known.get(address).map(|remote| remote.standing);
+        let has_changed = |address: &&IpAddr| standing(&admission.remotes, address) != standing(&remotes, address);
+        let changed = BTreeSet::from_iter(admission.remotes.keys().filter(has_changed).copied());
+        let is_lost = |address: &&IpAddr| standing(&remotes, address).is_none_or(|now| now == Standing::Unavailable);
+        let lost = BTreeSet::from_iter(changed.iter().filter(is_lost).copied());
+        admission.remotes = remotes;
+        drop(admission);
+
+        self.keep_connections(|address| changed.contains(&address));
+        if !lost.is_empty() {
+            self.with_output(|out| self.with_gate(out, |gate| gate.abandon_tests(|address| lost.contains(&address))));
+        }
+    }
+
+    fn show_unproven(&self, own: &InlineHost) {
+        let now = self.sessions().now();
+        let mut admission = lock(&self.admission);
+        admission.unproven.retain(|_, (at, _)| own.carries_near && now < *at + UNPROVEN_SHOWN_FOR);
+        let unproven =
+            admission.unproven.iter().map(|(peer, (_, flow))| (*peer, (flow.protocol, flow.remote))).collect();
+        drop(admission);
+
+        self.status.send_if_modified(|status| std::mem::replace(&mut status.unproven, unproven) != status.unproven);
     }
 
     /// Tells the peers to use the wire from now on.
@@ -252,16 +207,12 @@ impl Running {
 
         // The sessions are about to close, so the report leaves at once, and twice in case one is lost.
         for &peer in peers.iter().chain(&peers) {
-            self.send_report(peer, &goodbye());
+            self.send_message(peer, &goodbye().encode());
             self.sessions().driver(peer).inspect(|driver| driver.pass(self.sessions()));
         }
     }
 
-    /// Sends a report and ignores errors, because the next challenge repeats it.
-    fn send_report(&self, peer: PeerId, report: &Report) {
-        self.send_message(peer, &report.encode());
-    }
-
+    /// Sends a message and ignores errors, because each kind is repeated where that matters.
     pub(super) fn send_message(&self, peer: PeerId, message: &[u8]) {
         let Some(driver) = self.sessions().driver(peer) else { return };
         let _ = driver.with_peer(|peer| peer.send_datagram(self.sessions().now(), message, REPORT_FLOW, false));
@@ -273,32 +224,68 @@ impl Running {
         else {
             return;
         };
-        // An address that has left the inline interfaces may still be on another one.
-        let is_offered = |local| {
-            self.source.forwarding.borrow().inline.own.as_ref().is_some_and(|own| own.with_local(local).is_some())
-        };
-        if !way.local.is_none_or(|local| is_offered(local.to_canonical())) {
+        let asked = challenge.asked.map(|asked| asked.address);
+        if !way.local.is_none_or(|local| self.is_own_address(challenge.from, asked, local.to_canonical())) {
             return;
         }
 
-        let control = lock(&self.control);
-        let report =
-            control.peers.get(&challenge.from).map(|peer| peer.report(self.sessions().now(), control.is_stopping));
-        drop(control);
-        if let Some(report) = report {
-            self.send_report(challenge.from, &Report { echo: Some(challenge.nonce), ..report });
+        let mut control = lock(&self.control);
+        if let Some(peer) = control.peers.get_mut(&challenge.from) {
+            peer.neighbour.handle_challenge(self.sessions().now());
         }
+        let Some((told, digest)) = control.peers.get(&challenge.from).map(|peer| &peer.told) else { return };
+        let response = match challenge.asked {
+            _ if control.is_stopping => goodbye().encode(),
+            Some(asked) if asked.known_report == *digest => Echo(challenge.nonce).encode(),
+            _ => Report { echo: Some(challenge.nonce), ..told.clone() }.encode(),
+        };
+        drop(control);
+        self.send_message(challenge.from, &response);
+    }
+
+    /// Returns whether a challenge has arrived at the address that stands for the `asked` one. If it shows that NAT pairs the
+    /// addresses in another way, the node learns that from the status.
+    fn is_own_address(&self, peer: PeerId, asked: Option<IpAddr>, local: IpAddr) -> bool {
+        let now = self.sessions().now();
+        let control = &mut *lock(&self.control);
+        // An address that has left the inline interfaces may still be on another one.
+        let Some(arrived) = control.own.with_local(local).filter(|_| control.peers.contains_key(&peer)) else {
+            return false;
+        };
+        let Some(asked) = asked else { return true };
+        if asked == arrived.offered {
+            control.confirmed.extend((asked != local).then_some((asked, now)));
+            return true;
+        }
+
+        let is_firm = |public| control.confirmed.get(&public).is_some_and(|at: &Mono| now < *at + PAIRING_FIRM_FOR);
+        let is_public = control.own.with_offered(asked).is_some_and(|own| own.local != asked);
+        if is_public && !is_firm(asked) && !is_firm(arrived.offered) {
+            self.status.send_if_modified(|status| {
+                status.pairings.retain(|public, private| *public == asked || *private != local);
+                status.pairings.insert(asked, local) != Some(local)
+            });
+        }
+        false
     }
 
     pub(super) fn handle_report(&self, peer: PeerId, datagram: &[u8]) {
         let Some(report) = Report::decode(datagram) else { return };
+        let now = self.sessions().now();
+        if lock(&self.control).peers.get_mut(&peer).is_some_and(|known| known.neighbour.handle_report(now, &report)) {
+            self.news.notify_one();
+        }
+        report.echo.into_iter().for_each(|nonce| self.handle_echo(peer, nonce));
+    }
+
+    pub(super) fn handle_echo(&self, peer: PeerId, nonce: Nonce) {
         // Any other path is slower than the wire, or runs through a tunnel whose packets Arctic would then have to carry.
-        let session = report.echo.and_then(|_| self.sessions().report(peer));
+        let session = self.sessions().report(peer);
         let remote = session.as_ref().and_then(|session| session.paths.first()?.path.remote());
         let is_direct = remote.is_some_and(|remote| self.wire.leads_to(remote.ip()));
 
         if let Some(known) = lock(&self.control).peers.get_mut(&peer)
-            && known.neighbour.handle_report(self.sessions().now(), &report, is_direct)
+            && known.neighbour.handle_echo(self.sessions().now(), nonce, is_direct)
         {
             self.news.notify_one();
         }

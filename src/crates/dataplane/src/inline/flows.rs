@@ -4,13 +4,12 @@ use crate::stats::{Counters, OpenFlow, ServiceCounters};
 use arctic_core::{
     model::{Account, Doubt, FlowCarrier, PeerId, ServiceId},
     routing::InlinePeer,
-    wire::ip::TCP,
+    wire::{inline::Flow, ip::TCP},
 };
 use arctic_host::env::FlowEnds;
 use arctic_transport::inline::segment::{ACK, FIN, RST, SYN};
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    net::SocketAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
@@ -22,14 +21,6 @@ const NO_BULK: &str = "it has not sent in bulk";
 /// The most flows that are listed. The packets of further ones count only in their service's totals and in the usage.
 const FLOWS_MAX: usize = 16_384;
 
-/// The protocol and the ends of a flow, with the offered addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FlowKey {
-    pub protocol: u8,
-    pub local: SocketAddr,
-    pub remote: SocketAddr,
-}
-
 /// How a TCP connection has been carried so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TcpWay {
@@ -40,7 +31,8 @@ pub(super) enum TcpWay {
 
 /// One packet between this host and a peer, or several segments of a burst.
 pub(super) struct Seen {
-    pub key: FlowKey,
+    /// The flow, with the offered addresses.
+    pub key: Flow,
     pub peer: PeerId,
     pub is_leaving: bool,
     pub bytes: usize,
@@ -64,9 +56,9 @@ pub(super) struct Placed {
 }
 
 #[derive(Default)]
-pub(super) struct Flows(BTreeMap<FlowKey, Flow>);
+pub(super) struct Flows(BTreeMap<Flow, Listed>);
 
-struct Flow {
+struct Listed {
     listed: OpenFlow,
     service: ServiceId,
     counters: Arc<ServiceCounters>,
@@ -77,7 +69,7 @@ struct Flow {
     way: Option<TcpWay>,
 }
 
-impl Flow {
+impl Listed {
     fn follow_segment(&mut self, flags: u8, is_leaving: bool) {
         match flags & (FIN | SYN | RST | ACK) {
             SYN => self.has_finished = [false; 2],
@@ -112,36 +104,22 @@ impl Sighting<'_> {
     }
 
     fn ends(&self) -> FlowEnds {
-        let FlowKey { protocol, local, remote } = self.seen.key;
-        let carrier = FlowCarrier::Tunnel;
+        let Flow { protocol, local, remote } = self.seen.key;
+        let (carrier, service) = (FlowCarrier::Tunnel, self.peer.service_of(self.seen.key, self.has_local_client()));
         if self.has_local_client() {
-            FlowEnds {
-                service: self.peer.outgoing,
-                target: self.seen.peer,
-                carrier,
-                protocol,
-                client: local,
-                destination: remote,
-            }
+            FlowEnds { service, target: self.seen.peer, carrier, protocol, client: local, destination: remote }
         } else {
-            FlowEnds {
-                service: self.peer.incoming,
-                target: self.local_id,
-                carrier,
-                protocol,
-                client: remote,
-                destination: local,
-            }
+            FlowEnds { service, target: self.local_id, carrier, protocol, client: remote, destination: local }
         }
     }
 
-    fn open(&self, counters: &Counters) -> Flow {
+    fn open(&self, counters: &Counters) -> Listed {
         let ends = self.ends();
         let connection_of = (ends.protocol == TCP).then(|| counters.service(ends.service));
         let mut listed = counters.flows.open(ends, connection_of, Box::new(|| None)).with_peer(self.seen.peer);
         listed.ends(IDLE);
         let (service, has_local_client) = (ends.service, self.has_local_client());
-        Flow {
+        Listed {
             listed,
             service,
             counters: counters.service(service),
@@ -170,7 +148,7 @@ impl Flows {
     pub(crate) fn count(&mut self, counters: &Counters, sighting: &Sighting<'_>) -> Placed {
         let Seen { key, is_leaving, bytes, flags, way, .. } = *sighting.seen;
         // An earlier connection may have had the same ports.
-        if flags & (SYN | ACK) == SYN && self.0.get(&key).is_some_and(Flow::is_closed) {
+        if flags & (SYN | ACK) == SYN && self.0.get(&key).is_some_and(Listed::is_closed) {
             self.0.remove(&key);
         }
         let is_full = self.0.len() >= FLOWS_MAX;
@@ -194,7 +172,7 @@ impl Flows {
     }
 
     /// Returns the place of a listed flow's leaving packets.
-    pub(crate) fn placement(&self, key: &FlowKey) -> Option<Placed> {
+    pub(crate) fn placement(&self, key: &Flow) -> Option<Placed> {
         self.0.get(key).map(|flow| Placed { service: flow.service, to_target: flow.has_local_client })
     }
 

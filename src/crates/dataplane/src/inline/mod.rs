@@ -1,14 +1,16 @@
 //! Carries the traffic between inline servers (docs/internals/inline.md).
 //!
-//! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` decides
-//! which addresses are taken, `packets` moves the packets, and `flows` lists and counts them. `connections` follows the TCP
+//! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` and `plans` decide
+//! which addresses are taken, `admission` which flows pass, `packets` moves the packets, and `flows` lists and counts them. `connections` follows the TCP
 //! connections, `segments` shows them their packets, and `bursts` drives those that get early ACKs, on `streams`.
 
+mod admission;
 mod bursts;
 mod connections;
 mod control;
 mod flows;
 mod packets;
+mod plans;
 mod segments;
 mod streams;
 
@@ -18,6 +20,7 @@ use crate::{
     session::{Batch, KcpStream, Sessions},
     snapshots,
 };
+use admission::Admission;
 use arctic_core::{
     model::{Finding, Mono, PeerId, Rng, Way, lock},
     wire::{inline::Pin, ip::TcpEnds},
@@ -28,8 +31,8 @@ use arctic_host::{
 };
 use arctic_transport::{datagrams::Received, inline::early_acks::Connection};
 use connections::{Connections, Followed, Route};
-use control::Control;
 use packets::Packets;
+use plans::Control;
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex},
@@ -75,15 +78,20 @@ struct Running {
     /// Ends the tasks of the connections.
     ended: CancellationToken,
     control: Mutex<Control>,
-    /// Wakes `control`, because a report or a capture probe may have changed what is taken.
+    /// Wakes `control`, because a report or new traffic may have changed what is due.
     news: Notify,
+    admission: Mutex<Admission>,
+    /// Wakes the task of the gate's timers, because an earlier one has been set.
+    gate_timer: Notify,
+    /// Whether an older process has handed over, whose connections this one has not seen.
+    is_reload: bool,
     packets: Mutex<Packets>,
 }
 
 impl Inline {
     /// Starts a task that waits until this host is an inline server. `is_reload` says whether an older process hands over.
     pub(crate) fn start(config: &EngineSetup, source: Arc<Source>, rng: Rng, is_reload: bool) -> Arc<Self> {
-        let own_ports = control::own_ports(config);
+        let own_ports = plans::own_ports(config);
         let inline =
             Arc::new(Self { source, status: config.inline_status.clone(), own_ports, running: Mutex::default() });
         inline.source.lifecycle.spawn_service(inline.clone().serve(rng, is_reload));
@@ -152,7 +160,7 @@ impl Inline {
             match platform.open_wire(sessions.sockets.mark) {
                 Ok(wire) => self.run(wire, rng.fork(), std::mem::take(&mut is_reload)).await,
                 Err(e) => {
-                    let cause = format!("inline traffic takes plain routing: cannot open a netlink socket: {e}");
+                    let cause = format!("inline traffic takes plain routing: cannot open its sockets: {e}");
                     let fault = Finding::new(WIRE_CHECK, cause, "arctic agent check");
                     self.status.send_modify(|status| status.faults = Some(vec![fault]));
                     lifecycle.run_until(Phase::is_retired, sleep(OPEN_RETRY)).await;
@@ -167,6 +175,15 @@ impl Inline {
         let lifecycle = &self.source.lifecycle;
         // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
+        let mut admission = Admission::default();
+        let inherited = is_reload.then(|| {
+            let mut addresses = wire.inherited();
+            for flow in wire.inherited_flows() {
+                admission.gate.inherit(self.source.sessions.now(), flow);
+                addresses.extend((flow.protocol == arctic_core::wire::ip::TCP).then_some(flow.remote.ip()));
+            }
+            addresses
+        });
         let running = Arc::new(Running {
             source: self.source.clone(),
             status: self.status.clone(),
@@ -176,8 +193,11 @@ impl Inline {
             lost: Mutex::new(wire.held()),
             began_at: self.source.sessions.now(),
             ended: CancellationToken::new(),
-            control: Mutex::new(Control::new(rng, self.own_ports.clone(), is_reload.then(|| wire.inherited()))),
+            control: Mutex::new(Control::new(rng, self.own_ports.clone(), inherited)),
             news: Notify::new(),
+            admission: Mutex::new(admission),
+            gate_timer: Notify::new(),
+            is_reload,
             packets: Mutex::new(Packets::new(admit)),
             wire,
         });
@@ -189,6 +209,7 @@ impl Inline {
                 tokio::select! {
                     biased;
                     () = running.control(&plans) => {}
+                    never = running.serve_gate() => match never {},
                     never = running.carry(admitted) => match never {},
                 }
             };

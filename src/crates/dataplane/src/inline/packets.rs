@@ -3,7 +3,7 @@
 use super::{
     Running,
     connections::Route,
-    flows::{FlowKey, Flows, Placed, Seen, Sighting, TcpWay},
+    flows::{Flows, Placed, Seen, Sighting, TcpWay},
 };
 use crate::{
     output::{Output, with_output},
@@ -17,7 +17,7 @@ use arctic_core::{
     model::{CollectMap, PeerId, TrafficClass, lock},
     routing::{Forwarding, InlineHost},
     wire::{
-        inline::{CAPTURE_PROBE, Notice, Report, Tag},
+        inline::{CAPTURE_PROBE, Echo, Flow, Notice, Report, Tag, Verdict},
         ip::{TCP, TcpEnds, UDP},
     },
 };
@@ -103,6 +103,19 @@ pub(super) struct HeldPacket {
 
 pub(super) type QueuedPacket = (HeldPacket, Placed);
 
+/// Cuts a frame into packets, and gives each to `work` as the start of a buffer. Returns their number, unless the frame is malformed.
+pub(super) fn with_packets_of(frame: &mut [u8], mut work: impl FnMut(&mut [u8], usize)) -> Option<usize> {
+    let mut packets = GsoSegments::of(frame).ok()?;
+    PACKET.with_borrow_mut(|buffer| {
+        let mut count = 0;
+        while let Some(length) = packets.next_into(buffer) {
+            work(buffer, length);
+            count += 1;
+        }
+        Some(count)
+    })
+}
+
 impl Packet<'_> {
     fn hold(&self) -> HeldPacket {
         let Self { header, peer, is_leaving, local, .. } = *self;
@@ -119,7 +132,7 @@ impl Packet<'_> {
         let (local, remote) = if self.is_leaving { (source, dest) } else { (dest, source) };
         let flags = way.and(self.bytes.get(self.header.transport + TCP_FLAGS_OFFSET)).copied().unwrap_or(0);
         Seen {
-            key: FlowKey { protocol, local, remote },
+            key: Flow { protocol, local, remote },
             peer: self.peer,
             is_leaving: self.is_leaving,
             bytes: len,
@@ -165,6 +178,25 @@ impl Packets {
         self.owners.get(&source) == Some(&peer) && self.credible.contains(&source)
     }
 
+    /// Returns whether a direct route leaves a flow on the wire. The flow has the offered addresses.
+    pub(super) fn is_direct(&self, peer: PeerId, flow: Flow) -> bool {
+        self.forwarding.inline.peers.get(&peer).is_some_and(|peer| peer.is_direct(flow))
+    }
+
+    /// Returns the service whose bandwidth limit applies to what leaves for a peer. That is the stricter of the flow's own and
+    /// this server's, which holds whoever has connected.
+    pub(super) fn limit_of_leaving(&self, local: PeerId, peer: PeerId, placed: Placed) -> Option<Placed> {
+        let of_server = Placed { service: self.forwarding.inline.peers.get(&peer)?.outgoing, to_target: true };
+        let with_limit = |placed| Some((self.limit_of(local, placed)?, placed));
+        [placed, of_server].into_iter().filter_map(with_limit).min_by_key(|(limit, _)| *limit).map(|(_, placed)| placed)
+    }
+
+    /// Only the source peer of a service shapes its packets.
+    fn limit_of(&self, local: PeerId, placed: Placed) -> Option<u64> {
+        let service = self.forwarding.services.get(&placed.service).filter(|service| service.source == local)?;
+        Some(service.limit_mbps.into()).filter(|limit| *limit > 0)
+    }
+
     /// Returns the address on the interface that stands for an offered one.
     pub(super) fn local_address(&self, offered: IpAddr) -> Result<IpAddr, TunnelRefusal> {
         self.own.with_offered(offered).map(|own| own.local).ok_or(TunnelRefusal::ForbiddenDestination)
@@ -181,7 +213,7 @@ impl Packets {
         let TcpEnds { local, remote } = route.offered_ends();
         let unlisted =
             || Some(Placed { service: self.forwarding.inline.peers.get(&route.peer)?.outgoing, to_target: true });
-        self.flows.placement(&FlowKey { protocol: TCP, local, remote }).or_else(unlisted)
+        self.flows.placement(&Flow { protocol: TCP, local, remote }).or_else(unlisted)
     }
 }
 
@@ -214,7 +246,8 @@ impl Running {
                 && let Poll::Ready(length) = self.wire.poll_read(cx, frame)
             {
                 let frame = &mut frame[..length];
-                let leaving = self.follow_leaving(out, frame, &mut deferred);
+                let is_admitted = self.admit_leaving(out, frame);
+                let leaving = is_admitted.then(|| self.follow_leaving(out, frame, &mut deferred)).flatten();
                 count += leaving.map_or(0, |leaving| self.send_frame(out, frame, leaving)).max(1);
             }
             self.send_deferred(out, &mut deferred);
@@ -238,18 +271,21 @@ impl Running {
 
     /// Sends the packets of a frame, and returns their number.
     pub(super) fn send_frame(&self, out: &mut Output<'_>, frame: &mut [u8], leaving: Leaving) -> usize {
-        let Ok(mut packets) = GsoSegments::of(frame) else {
+        with_packets_of(frame, |buffer, length| self.send_packet(out, buffer, length, leaving)).unwrap_or_else(|| {
             self.refuse(TunnelRefusal::Malformed);
-            return 0;
-        };
-        PACKET.with_borrow_mut(|buffer| {
-            let mut count = 0;
-            while let Some(length) = packets.next_into(buffer) {
-                self.send_packet(out, buffer, length, leaving);
-                count += 1;
-            }
-            count
+            0
         })
+    }
+
+    /// Returns whether a captured packet is one of this agent's capture probes.
+    pub(super) fn take_capture_probe(&self, packet: &[u8], header: &Header) -> bool {
+        let payload = packet.get(header.transport + UDP_HEADER_BYTES..header.len);
+        let is_one = header.protocol == UDP && payload == Some(&CAPTURE_PROBE);
+        if is_one {
+            let peer = lock(&self.packets).owners.get(&header.dest).copied();
+            peer.into_iter().for_each(|peer| self.handle_capture_probe(peer, header.dest));
+        }
+        is_one
     }
 
     /// Sends the packet in the first `length` bytes of `buffer`.
@@ -259,11 +295,6 @@ impl Running {
             Ok(_) => return self.refuse(TunnelRefusal::TooBig),
             Err(reason) => return self.refuse(reason),
         };
-        let payload = buffer.get(header.transport + UDP_HEADER_BYTES..header.len);
-        if header.protocol == UDP && payload == Some(&CAPTURE_PROBE) {
-            let peer = lock(&self.packets).owners.get(&header.dest).copied();
-            return peer.into_iter().for_each(|peer| self.handle_capture_probe(peer, header.dest));
-        }
 
         // The kernel may still capture a few packets for an address that has just been withdrawn.
         let routed = lock(&self.packets).route_leaving(header.source, header.dest);
@@ -283,7 +314,15 @@ impl Running {
             batch.retain(|received, bytes| {
                 if let Some(header) = received.header {
                     let Some(tag) = Tag::of(bytes, header.len) else { return true };
-                    self.take_from_peer(out, peer, (bytes, header, tag), received.is_repaired);
+                    match self.admit_arriving(out, peer, bytes, &header) {
+                        Ok(true) => self.take_admitted(out, peer, (bytes, header, tag), received.is_repaired),
+                        Ok(false) => {}
+                        Err(reason) => self.refuse_arriving(reason, &header),
+                    }
+                } else if let Some(Echo(nonce)) = Echo::decode(bytes) {
+                    self.handle_echo(peer, nonce);
+                } else if let Some((verdict, flow)) = Verdict::decode(bytes) {
+                    self.handle_verdict(out, peer, verdict, flow);
                 } else if Report::is_one(bytes) {
                     self.handle_report(peer, bytes);
                 } else if let Some((notice, ends)) = Notice::decode(bytes) {
@@ -296,7 +335,13 @@ impl Running {
         });
     }
 
-    fn take_from_peer(
+    /// This is normal for a moment after an address has changed, so it is no reason for a warning.
+    fn refuse_arriving(&self, reason: TunnelRefusal, header: &Header) {
+        let detail = format_args!("inline packet from {} to {}", header.source, header.dest);
+        self.source.counters.refuse_quietly(Refusal::Tunnel(reason), detail);
+    }
+
+    pub(super) fn take_admitted(
         self: &Arc<Self>,
         out: &mut Output<'_>,
         peer: PeerId,
@@ -306,11 +351,7 @@ impl Running {
         let (local, way) = match self.follow_arriving(out, peer, (bytes, &header, tag)) {
             Ok(Some(passing)) => passing,
             Ok(None) => return,
-            // This is normal for a moment after an address has changed, so it is no reason for a warning.
-            Err(reason) => {
-                let detail = format_args!("inline packet from {} to {}", header.source, header.dest);
-                return self.source.counters.refuse_quietly(Refusal::Tunnel(reason), detail);
-            }
+            Err(reason) => return self.refuse_arriving(reason, &header),
         };
         let placed = self.pass(out, Packet { bytes, header, peer, is_leaving: false, local }, way);
         if let Some(Placed { service, .. }) = placed.filter(|_| is_repaired) {
@@ -323,14 +364,13 @@ impl Running {
         let mut packets = lock(&self.packets);
         let placed = packets.count(&self.source, &packet.seen(way));
 
-        // Only the source peer of a service shapes its packets.
+        let limited_by = placed.and_then(|placed| match packet.is_leaving {
+            true => packets.limit_of_leaving(self.source.local, packet.peer, placed),
+            false => packets.limit_of(self.source.local, placed).and(Some(placed)),
+        });
         let Packets { forwarding, admit, .. } = &*packets;
-        let is_limited = |placed: &Placed| {
-            let service = forwarding.services.get(&placed.service);
-            service.is_some_and(|service| service.limit_mbps > 0 && service.source == self.source.local)
-        };
-        match placed.filter(is_limited) {
-            Some(placed) => self.wait(forwarding, admit.clone(), &packet, placed),
+        match placed.zip(limited_by) {
+            Some((placed, limited_by)) => self.wait(forwarding, admit.clone(), &packet, [placed, limited_by]),
             None => self.hand_on(out, forwarding, packet, placed),
         }
         placed
@@ -341,10 +381,10 @@ impl Running {
         forwarding: &Forwarding,
         admit: mpsc::UnboundedSender<QueuedPacket>,
         packet: &Packet<'_>,
-        placed: Placed,
+        [placed, limited_by]: [Placed; 2],
     ) {
-        let limiters = self.source.shaper.limiters(placed.service);
-        let limiter = if placed.to_target { &limiters.to_target } else { &limiters.to_source };
+        let limiters = self.source.shaper.limiters(limited_by.service);
+        let limiter = if limited_by.to_target { &limiters.to_target } else { &limiters.to_source };
         let flow = treatment_of(forwarding, placed.service, placed.to_target, packet.bytes, &packet.header).flow;
         let queued = (packet.hold(), placed);
         if !limiter.pass(FlowId(flow), packet.header.len, move || _ = admit.send(queued)) {

@@ -3,14 +3,14 @@
 use super::{
     Running,
     connections::{Followed, Produced, Route, State},
-    flows::{FlowKey, Seen, TcpWay},
+    flows::{Seen, TcpWay},
     packets::Leaving,
 };
 use crate::output::Output;
 use arctic_core::{
     model::{Doubt, Mono, PeerId, lock},
     wire::{
-        inline::{Notice, Pin, Tag},
+        inline::{Flow, Notice, Pin, Tag},
         ip::{TCP, TcpEnds},
     },
 };
@@ -134,10 +134,7 @@ impl Running {
 
         let route = Route { peer, ends: TcpEnds { local, ..offered }, offered: offered.local.ip() };
         let known = self.connections.get(route.ends);
-        let is_needed = |known: &Arc<Followed>| {
-            let state = lock(&known.state);
-            known.route.peer == peer && (state.task.is_some() || now < state.trusted_until)
-        };
+        let is_needed = |known: &Arc<Followed>| known.route.peer == peer && lock(&known.state).needs_packets(now);
         if is_credible || known.as_ref().is_some_and(is_needed) {
             Ok((route, known))
         } else {
@@ -163,9 +160,6 @@ impl Running {
         };
 
         let (route, known) = self.route_arriving(out.now, peer, TcpEnds { local, remote })?;
-        if segment.head.is_opening() && !lock(&self.packets).is_credible(peer, header.source) {
-            return Err(TunnelRefusal::ForbiddenSource);
-        }
         let followed = if segment.head.is_opening() { self.open(out.now, known, route) } else { known };
         let Some(followed) = followed.filter(|followed| followed.route.peer == peer) else {
             return Ok(Some((route.ends.local.ip(), Some(TcpWay::Packets(Some(Doubt::Older))))));
@@ -239,8 +233,7 @@ impl Running {
 
     fn count(&self, route: &Route, way: Option<TcpWay>, is_leaving: bool, bytes: usize, flags: u8) {
         let TcpEnds { local, remote } = route.offered_ends();
-        let seen =
-            Seen { key: FlowKey { protocol: TCP, local, remote }, peer: route.peer, is_leaving, bytes, flags, way };
+        let seen = Seen { key: Flow { protocol: TCP, local, remote }, peer: route.peer, is_leaving, bytes, flags, way };
         lock(&self.packets).count(&self.source, &seen);
     }
 }

@@ -1,11 +1,9 @@
 //! The table `arctic_inline`, which marks the packets that an inline server takes from the wire (docs/internals/inline.md).
 
-use super::{
-    Action, Chain, ChainKind, Elements, Family, Hook, LOOPBACK, MarkMask, Match, PeerSocket, Rule, Set, Table, sets,
-};
+use super::{Action, Chain, ChainKind, Elements, Family, Hook, MarkMask, Match, PeerSocket, Rule, Set, Table, sets};
 use crate::inline::{LEASE, WirePlan};
 use arctic_core::wire::{
-    inline::{CAPTURE_PROBE, Pin},
+    inline::{CAPTURE_PROBE, PROBE_ID, Pin, SHORT_PROBE_BYTES, lease_password},
     ip::{TCP, UDP},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -18,29 +16,42 @@ const LAST: i32 = i32::MAX - 1;
 const UDP_PAYLOAD_OFFSET: u32 = 8;
 const TCP_SEQUENCE_OFFSET: u32 = 4;
 
+/// The nflog group that receives the probes.
+pub const PROBES_GROUP: u16 = 61_004;
+/// The name of the device beside an uplink continues with the uplink's index, by which the next process of a reload finds it.
+pub const DEVICE_NAME_START: &str = "arctic-w";
+/// The agent reads the used addresses once a second.
+pub const USED_FOR: Duration = Duration::from_secs(2);
+/// How long a pin lasts that neither the agent nor, on the wire, a segment renews.
+const KEPT_FOR: Duration = Duration::from_secs(150);
+const WIRE_FOR: Duration = Duration::from_secs(300);
+/// How long a UDP flow may get replies.
+const SENDING_FOR: Duration = Duration::from_secs(180);
+
 /// The sets of one address family.
 pub struct SetNames {
     /// The addresses that the peers offer.
-    offered: &'static str,
-    /// The addresses for which the agent has recently sent a capture probe.
-    leased: &'static str,
+    offered: String,
+    /// Those of them to which programs have just sent.
+    pub used: String,
     /// The local and the remote address of the packets to take.
-    pub taken: &'static str,
-    /// The connections with any pin, as their arriving segments name them.
-    busy: &'static str,
+    pub taken: String,
+    /// The captured UDP flows, as their leaving datagrams name them. The next process of a reload needs them.
+    pub sending: String,
+    /// The connections with [`Pin::Busy`] or [`Pin::Held`]. Their arriving segments name them, as in the following sets.
+    busy: String,
     /// The connections with [`Pin::Held`]. They stay until an agent removes them.
-    pub held: &'static str,
+    pub held: String,
+    wire: String,
+    /// The connections with [`Pin::Kept`]. The next process of a reload needs them.
+    pub kept: String,
 }
 
-pub const fn names(family: Family) -> SetNames {
-    match family {
-        Family::V4 => {
-            SetNames { offered: "offered4", leased: "leased4", taken: "taken4", busy: "busy4", held: "held4" }
-        }
-        Family::V6 => {
-            SetNames { offered: "offered6", leased: "leased6", taken: "taken6", busy: "busy6", held: "held6" }
-        }
-    }
+pub fn names(family: Family) -> SetNames {
+    let version = if family == Family::V4 { 4 } else { 6 };
+    let [offered, used, taken, sending, busy, held, wire, kept] =
+        ["offered", "used", "taken", "sending", "busy", "held", "wire", "kept"].map(|name| format!("{name}{version}"));
+    SetNames { offered, used, taken, sending, busy, held, wire, kept }
 }
 
 /// Returns the fwmark of the packets that the filter on an uplink redirects. No route of a gateway uses it.
@@ -51,24 +62,66 @@ pub const fn capture_mark(mask: MarkMask) -> u32 {
 /// Returns the table for an agent that runs as `user`. It begins with a full lease, because only a living agent writes it.
 pub fn table(plan: &WirePlan, mask: MarkMask, user: u32) -> Table {
     let draft = Draft { plan, mask, user };
+    let lease = Set::new(sets::LIVENESS, Elements::Lease);
     Table {
         name: TABLE,
-        sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).collect(),
+        sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
         chains: vec![draft.take(), draft.to_peer(), draft.postrouting(), draft.of_peer(), arriving()],
     }
 }
 
 fn arriving() -> Chain {
-    let rules = Family::BOTH.map(|family| {
-        let is_offered = Match::SourceIn(family, names(family).offered.to_owned());
+    let misplaced = Rule::new(
+        [Match::EnteredByNameWith(DEVICE_NAME_START)],
+        Action::Drop,
+        "discard a packet that has missed the filter which leads it to the uplink",
+    );
+    let of_peers = Family::BOTH.map(|family| {
+        let is_offered = Match::SourceIn(family, names(family).offered);
         Rule::new([is_offered], Action::goto("from_peer"), "examine a packet of an inline server")
     });
-    Chain::base("arriving", ChainKind::Filter, Hook::Prerouting, FIRST, rules.into())
+    Chain::base(
+        "arriving",
+        ChainKind::Filter,
+        Hook::Prerouting,
+        FIRST,
+        [misplaced].into_iter().chain(of_peers).collect(),
+    )
+}
+
+fn is_in(family: Family, set: &str, is_reversed: bool) -> [Match; 2] {
+    [Match::Protocol(TCP), Match::ConnectionIn { family, set: set.to_owned(), is_reversed }]
+}
+
+/// Returns the rules that give the agent the peers' probes, which neither conntrack nor a program may see.
+fn swallow_probes(family: Family) -> [Rule; 2] {
+    let header_bytes = if family == Family::V4 { 20 } else { 40 };
+    let (is_probe, purpose) = (Match::Identified(family, PROBE_ID), "pass a probe to the agent");
+    let swallow = Action::Sequence(vec![Action::Report { group: PROBES_GROUP }, Action::Drop]);
+    [
+        Rule::new([is_probe.clone(), Match::Opening], swallow.clone(), purpose),
+        Rule::new([is_probe, Match::NoLongerThan((header_bytes + SHORT_PROBE_BYTES) as u32)], swallow, purpose),
+    ]
+}
+
+/// Returns the rules that keep the set of the connections on the wire up to date.
+fn follow_wire(family: Family) -> [Rule; 3] {
+    let SetNames { wire, .. } = names(family);
+    let forget = |handshake| {
+        let action = Action::ForgetConnection(family, wire.clone());
+        Rule::new([Match::Family(family), handshake], action, "judge a new connection by itself")
+    };
+    let renew = Action::NoteConnection(family, wire.clone());
+    [
+        forget(Match::Opening),
+        forget(Match::Answering),
+        Rule::new(is_in(family, &wire, false), renew, "remember that the connection stays on the wire"),
+    ]
 }
 
 /// Returns the rules for a connection that has a pin. `busy` is what happens to its segments while the agent runs.
 fn pinned(family: Family, is_reversed: bool, busy: Action) -> [Rule; 2] {
-    let is_in = |set: &str| [Match::Protocol(TCP), Match::ConnectionIn { family, set: set.to_owned(), is_reversed }];
+    let is_in = |set: String| is_in(family, &set, is_reversed);
     [
         Rule::new(is_in(names(family).busy), busy, "leave a connection with early ACKs to the agent"),
         Rule::new(is_in(names(family).held), Action::Drop, "stop a connection whose acknowledged bytes may be lost"),
@@ -82,18 +135,21 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn sets(&self, family: Family) -> [Set; 6] {
-        let SetNames { offered, leased, taken, busy, held } = names(family);
+    fn sets(&self, family: Family) -> [Set; 9] {
+        let SetNames { offered, used, taken, sending, busy, held, wire, kept } = names(family);
         let remote = Vec::from_iter(self.plan.remote.iter().copied().filter(|address| Family::of(*address) == family));
         let pairs = self.plan.taken.iter().copied().filter(|(local, _)| Family::of(*local) == family);
         let ports = self.plan.peer_ports.iter().filter(|(_, at)| Family::of(at.ip()) == family);
         let ports = ports.map(|&(protocol, at)| PeerSocket { ip: at.ip(), protocol, port: at.port() }).collect();
         [
-            Set::new(offered, Elements::Addresses { family, addresses: remote.clone(), timeout: Duration::ZERO }),
-            Set::new(leased, Elements::Addresses { family, addresses: remote, timeout: LEASE }),
-            Set::new(taken, Elements::Pairs(family, pairs.collect())),
-            Set::new(busy, Elements::Connections { family, timeout: LEASE }),
-            Set::new(held, Elements::Connections { family, timeout: Duration::ZERO }),
+            Set::new(&offered, Elements::Addresses { family, addresses: remote, timeout: Duration::ZERO }),
+            Set::new(&used, Elements::Addresses { family, addresses: vec![], timeout: USED_FOR }),
+            Set::new(&taken, Elements::Pairs(family, pairs.collect())),
+            Set::new(&sending, Elements::Connections { family, timeout: SENDING_FOR }),
+            Set::new(&busy, Elements::Connections { family, timeout: LEASE }),
+            Set::new(&held, Elements::Connections { family, timeout: Duration::ZERO }),
+            Set::new(&wire, Elements::Connections { family, timeout: WIRE_FOR }),
+            Set::new(&kept, Elements::Connections { family, timeout: KEPT_FOR }),
             Set::new(
                 sets::peers(family),
                 if family == Family::V4 { Elements::PeersV4(ports) } else { Elements::PeersV6(ports) },
@@ -105,58 +161,86 @@ impl Draft<'_> {
         Action::SetMark { value: capture_mark(self.mask), mask: self.mask.bits() }
     }
 
-    /// IPsec copies the mark of a packet to the one that encloses it, which may have another destination.
-    fn forget_inner_mark(&self) -> Rule {
+    /// IPsec copies the mark of a packet to the one that encloses it, which may have another destination. On other interfaces,
+    /// the same mark may be another program's.
+    fn forget_inner_mark(&self, interface: &str) -> Rule {
         let is_marked = Match::Mark { value: capture_mark(self.mask), mask: self.mask.bits() };
         Rule::new(
-            [is_marked, Match::NotLeavingBy(LOOPBACK.to_owned())],
+            [is_marked, Match::LeavesBy(interface.to_owned())],
             Action::Mark { value: 0, mask: self.mask.bits() },
             "judge a tunnel's outer packet by its own addresses",
         )
     }
 
+    fn interfaces(&self) -> BTreeSet<&str> {
+        self.plan.own.iter().map(|own| own.interface.as_str()).collect()
+    }
+
     fn postrouting(&self) -> Chain {
-        let mut rules = vec![];
+        let mut rules =
+            Vec::from_iter(self.interfaces().into_iter().map(|interface| self.forget_inner_mark(interface)));
         for family in Family::BOTH {
-            let is_offered = Match::DestIn(family, names(family).offered.to_owned());
+            let is_offered = Match::DestIn(family, names(family).offered);
             rules.push(Rule::new([is_offered], Action::goto("to_peer"), "examine a packet for an inline server"));
         }
-        rules.push(self.forget_inner_mark());
         Chain::base("postrouting", ChainKind::Filter, Hook::Postrouting, LAST, rules)
     }
 
     fn to_peer(&self) -> Chain {
-        let mut rules = vec![self.forget_inner_mark()];
-        for interface in BTreeSet::from_iter(self.plan.own.iter().map(|own| &own.interface)) {
-            let is_inline = Match::LeavesBy(interface.clone());
-            rules.push(Rule::new([is_inline], Action::goto("take"), "take packets only from an inline interface"));
-        }
-        Chain::regular("to_peer", rules)
+        let take = |interface: &str| {
+            let is_inline = Match::LeavesBy(interface.to_owned());
+            Rule::new([is_inline], Action::goto("take"), "take packets only from an inline interface")
+        };
+        Chain::regular("to_peer", self.interfaces().into_iter().map(take).collect())
     }
 
     fn take(&self) -> Chain {
-        let mut rules = vec![];
-        for family in Family::BOTH {
-            let is_probe = Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: CAPTURE_PROBE };
-            let renew = Action::RenewDest(family, names(family).leased.to_owned());
-            rules.push(Rule::new(
-                [Match::Family(family), is_probe, Match::SocketUser(self.user)],
-                Action::Sequence(vec![renew, self.capture()]),
-                "renew the lease for the agent's capture probe",
-            ));
-        }
+        let is_probe = Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: CAPTURE_PROBE };
+        let mut rules = vec![Rule::new(
+            [is_probe, Match::SocketUser(self.user), Match::Alive],
+            self.capture(),
+            "return the agent's capture probe",
+        )];
         rules.extend(self.exemptions());
+        rules.extend(Family::BOTH.into_iter().flat_map(|family| self.take_family(family)));
+        Chain::regular("take", rules)
+    }
 
-        for family in Family::BOTH {
-            let SetNames { leased, taken, .. } = names(family);
-            rules.extend(pinned(family, true, self.capture()));
-            rules.push(Rule::new(
-                [Match::EndsIn(family, taken.to_owned()), Match::DestIn(family, leased.to_owned())],
+    fn take_family(&self, family: Family) -> Vec<Rule> {
+        let SetNames { used, taken, sending, wire, kept, .. } = names(family);
+        let [is_tcp, is_on_wire] = is_in(family, &wire, true);
+        let [_, is_kept] = is_in(family, &kept, true);
+        let is_taken = Match::EndsIn(family, taken);
+
+        let mut rules = vec![Rule::new(
+            [Match::Family(family)],
+            Action::RenewDest(family, used),
+            "note that programs use the address",
+        )];
+        rules.extend(pinned(family, true, self.capture()));
+        rules.extend([
+            Rule::new(
+                [is_tcp.clone(), is_on_wire, Match::NotOpening],
+                Action::Accept,
+                "leave the connection on the wire",
+            ),
+            Rule::new(
+                [is_tcp, is_kept, Match::Alive],
+                self.capture(),
+                "take a connection that the wire might not pass",
+            ),
+            Rule::new(
+                [Match::Protocol(UDP), is_taken.clone()],
+                Action::NoteConnection(family, sending),
+                "note that the flow may get replies",
+            ),
+            Rule::new(
+                [is_taken, Match::Alive],
                 self.capture(),
                 "let the interface's filter take the packet while the lease lasts",
-            ));
-        }
-        Chain::regular("take", rules)
+            ),
+        ]);
+        rules
     }
 
     fn exemptions(&self) -> Vec<Rule> {
@@ -175,28 +259,45 @@ impl Draft<'_> {
     }
 
     fn of_peer(&self) -> Chain {
-        let mut rules = vec![];
+        let mut rules = vec![Rule::new(
+            [has_password(lease_password(self.plan.secret))],
+            Action::Sequence(vec![Action::RenewLiveness, Action::Drop]),
+            "note that the agent is running",
+        )];
         for family in Family::BOTH {
             rules.extend(Pin::ALL.map(|pin| self.set_pin(family, pin)));
+            rules.extend(swallow_probes(family));
             rules.extend(pinned(family, false, Action::Accept));
+            rules.extend(follow_wire(family));
         }
+        let is_pin = has_password(Pin::Wire.password(self.plan.secret));
+        rules.push(Rule::new([is_pin], Action::Drop, "discard a pin for which the set has no room"));
         Chain::regular("from_peer", rules)
     }
 
     /// The agent sets a pin with a segment and not with a transaction, which would make other programs read the ruleset again.
     fn set_pin(&self, family: Family, pin: Pin) -> Rule {
-        let change = |set: &str, is_member| match is_member {
-            true => Action::NoteConnection(family, set.to_owned()),
-            false => Action::ForgetConnection(family, set.to_owned()),
+        let [note, forget] =
+            [Action::NoteConnection, Action::ForgetConnection].map(|action| move |set| action(family, set));
+        let SetNames { busy, held, wire, kept, .. } = names(family);
+        let mut actions = match pin {
+            Pin::Free => vec![forget(busy), forget(held)],
+            Pin::Busy => vec![note(busy), forget(held)],
+            Pin::Held => vec![note(busy), note(held)],
+            Pin::Wire => vec![forget(kept), note(wire)],
+            Pin::Kept => vec![note(kept)],
         };
-        let SetNames { busy, held, .. } = names(family);
-        let bytes = pin.password(self.plan.secret);
+        actions.push(Action::Drop);
         Rule::new(
-            [Match::Family(family), Match::TransportBytes { protocol: TCP, offset: TCP_SEQUENCE_OFFSET, bytes }],
-            Action::Sequence(vec![change(busy, pin != Pin::Free), change(held, pin == Pin::Held), Action::Drop]),
+            [Match::Family(family), has_password(pin.password(self.plan.secret))],
+            Action::Sequence(actions),
             "note what the agent does for a connection",
         )
     }
+}
+
+fn has_password(bytes: [u8; 8]) -> Match {
+    Match::TransportBytes { protocol: TCP, offset: TCP_SEQUENCE_OFFSET, bytes }
 }
 
 #[cfg(test)]

@@ -65,6 +65,8 @@ pub enum Elements {
     /// The liveness set, which tells the rules that the agent is running. It has one element per address family, which
     /// expires `LIVENESS_TIMEOUT` after its last refresh.
     Liveness,
+    /// The same for an inline server, whose elements expire sooner.
+    Lease,
     /// The nftables set of the destination address types that are never forwarded: local, broadcast and multicast.
     NotForwarded,
     /// The pairs of a protocol and a conntrack state that make a packet an ICMP error about a tracked connection.
@@ -405,6 +407,12 @@ pub enum Match {
     OriginalBytesTo(u64),
     /// The IP packet has more bytes than this.
     LongerThan(u32),
+    /// The IP packet has at most this many bytes.
+    NoLongerThan(u32),
+    /// The packet has this identification of IPv4, or this flow label of IPv6.
+    Identified(Family, u16),
+    /// The name of the interface on which the packet has arrived begins with this text.
+    EnteredByNameWith(&'static str),
     /// The TCP segment has the option with this number.
     TcpOption(u8),
     /// The packet's DSCP is not zero.

@@ -88,6 +88,11 @@ impl SetShape {
             Elements::Liveness => {
                 Self { flags: SET_TIMEOUT, timeout_ms: LIVENESS_TIMEOUT.as_secs() * 1000, ..plain(TYPE_NFPROTO, 1) }
             }
+            Elements::Lease => Self {
+                flags: SET_TIMEOUT,
+                timeout_ms: arctic_host::inline::LEASE.as_secs() * 1000,
+                ..plain(TYPE_NFPROTO, 1)
+            },
             Elements::NotForwarded => Self { host_order: true, ..plain(TYPE_FIB_ADDRESS, 4) },
             Elements::IcmpErrors => plain((TYPE_INET_PROTOCOL << 6) | TYPE_CT_STATE, 8),
             Elements::Marks(_) => Self { host_order: true, ..plain(TYPE_MARK, 4) },
@@ -192,7 +197,7 @@ impl Element {
     pub(crate) fn all_of(elements: &Elements) -> Vec<Self> {
         let keys = |keys: Vec<Vec<u8>>| keys.into_iter().map(|key| Self { key, ..Self::default() }).collect();
         match elements {
-            Elements::Liveness => keys(vec![vec![NFPROTO_IPV4], vec![NFPROTO_IPV6]]),
+            Elements::Liveness | Elements::Lease => keys(vec![vec![NFPROTO_IPV4], vec![NFPROTO_IPV6]]),
             Elements::NotForwarded => {
                 keys([RTN_LOCAL, RTN_BROADCAST, RTN_MULTICAST].map(|k| k.to_ne_bytes().to_vec()).into())
             }

@@ -7,7 +7,10 @@ use super::{
     has_chain, remove_table,
 };
 use crate::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, Netlink, attribute, attributes, text};
-use arctic_core::wire::ip::{self, TcpEnds, octets};
+use arctic_core::wire::{
+    inline::Flow,
+    ip::{self, TcpEnds, octets},
+};
 use arctic_host::kernel::{
     Elements, Family, KernelError, Table,
     inline::{TABLE, names},
@@ -79,12 +82,12 @@ pub(crate) fn remove(netlink: &Netlink) -> Result<(), KernelError> {
 }
 
 /// Returns the keys of two sets, one for each family.
-fn read_keys(netlink: &Netlink, sets: [&str; 2]) -> Result<Vec<Vec<u8>>, KernelError> {
+fn read_keys(netlink: &Netlink, sets: [String; 2]) -> Result<Vec<Vec<u8>>, KernelError> {
     let mut found = vec![];
     for set in sets {
         let listed = dump(netlink, GETSETELEM, FAMILY_INET, |w| {
             w.string(1, TABLE);
-            w.string(2, set);
+            w.string(2, &set);
         })?;
         let elements = listed.iter().filter_map(|message| field(message, 3)).flat_map(attributes);
         found.extend(elements.filter_map(|(_, element)| Some(attribute(attribute(element, 1)?, 1)?.to_vec())));
@@ -98,14 +101,34 @@ pub(crate) fn read_taken(netlink: &Netlink) -> Result<BTreeSet<IpAddr>, KernelEr
     Ok(pairs.iter().filter_map(|pair| ip::address(&pair[pair.len() / 2..])).collect())
 }
 
-pub(crate) fn read_held(netlink: &Netlink) -> Result<BTreeSet<TcpEnds>, KernelError> {
+pub(crate) fn read_used(netlink: &Netlink) -> Result<BTreeSet<IpAddr>, KernelError> {
+    let keys = read_keys(netlink, Family::BOTH.map(|family| names(family).used))?;
+    Ok(keys.iter().filter_map(|key| ip::address(key)).collect())
+}
+
+/// Returns the source and the destination of each element of two sets of connections.
+fn read_connections(netlink: &Netlink, sets: [String; 2]) -> Result<Vec<[SocketAddr; 2]>, KernelError> {
     let end_of = |half: &[u8]| {
         let (address, &[high, low, ..]) = half.split_last_chunk::<4>()?;
         Some(SocketAddr::new(ip::address(address)?, u16::from_be_bytes([high, low])))
     };
-    let keys = read_keys(netlink, Family::BOTH.map(|family| names(family).held))?;
+    let keys = read_keys(netlink, sets)?;
     let halves = keys.iter().map(|key| key.split_at(key.len() / 2));
-    Ok(halves.filter_map(|(remote, local)| Some(TcpEnds { local: end_of(local)?, remote: end_of(remote)? })).collect())
+    Ok(halves.filter_map(|(source, dest)| Some([end_of(source)?, end_of(dest)?])).collect())
+}
+
+pub(crate) fn read_held(netlink: &Netlink) -> Result<BTreeSet<TcpEnds>, KernelError> {
+    let held = read_connections(netlink, Family::BOTH.map(|family| names(family).held))?;
+    Ok(held.into_iter().map(|[remote, local]| TcpEnds { local, remote }).collect())
+}
+
+/// Reads the UDP flows that may get replies, and the TCP connections that are carried although their addresses are not.
+pub(crate) fn read_flows(netlink: &Netlink) -> Result<BTreeSet<Flow>, KernelError> {
+    let sending = read_connections(netlink, Family::BOTH.map(|family| names(family).sending))?;
+    let kept = read_connections(netlink, Family::BOTH.map(|family| names(family).kept))?;
+
+    let datagrams = sending.into_iter().map(|[local, remote]| Flow { protocol: ip::UDP, local, remote });
+    Ok(datagrams.chain(kept.into_iter().map(|[remote, local]| Flow { protocol: ip::TCP, local, remote })).collect())
 }
 
 /// Looks up one connection. That takes no lock in the kernel, so it never waits for another program's transaction.
@@ -117,7 +140,7 @@ pub(crate) fn is_held(netlink: &Netlink, ends: TcpEnds) -> Result<bool, KernelEr
             header[0] = FAMILY_INET;
             w.raw(&header);
             w.string(1, TABLE);
-            w.string(2, names(Family::of(ends.local.ip())).held);
+            w.string(2, &names(Family::of(ends.local.ip())).held);
             w.nested(3, |w| w.nested(1, |w| w.nested(1, |w| w.bytes(1, &key.concat()))));
         })?;
     Ok(!found.is_empty())

@@ -1,25 +1,19 @@
 //! The device through which the agent reads the packets that leave one uplink, and writes those that arrive on it.
 //!
 //! It has the uplink's kind of header. Beside Ethernet it is a TAP device, so that packet captures, MACVLANs and rules about MAC
-//! addresses see an ordinary frame from the next hop.
+//! addresses see an ordinary frame from the next hop. Its type is IEEE 802, because network managers take what calls itself Ethernet.
 
-use super::addresses_of;
+use super::hops::{NextHop, pass_routers};
 use crate::{failed, link, rtnl::Rtnl, sysctl, tun};
-use arctic_core::{model::lock, wire::inline::CAPTURE_PROBE};
-use arctic_host::kernel::{KernelError, Link, Mac};
+use arctic_host::kernel::{KernelError, Link, Mac, inline::DEVICE_NAME_START as NAME_START};
 use rtnetlink::LinkUnspec;
 use std::{
-    collections::BTreeMap,
     fs::File,
     io::{self, IoSlice, IoSliceMut, Read, Write},
-    net::IpAddr,
-    sync::Mutex,
     task::{Context, Poll, ready},
 };
 use tokio::io::unix::AsyncFd;
 
-/// The name continues with the index of the uplink, by which the next process of a reload finds the device.
-pub const NAME_START: &str = "arctic-w";
 /// The size of the `virtio_net_hdr` that precedes each packet.
 pub(crate) const FRAME_HEADER_BYTES: usize = 10;
 const ETHERNET_HEADER_BYTES: usize = 14;
@@ -29,8 +23,9 @@ const OFFSET_FIELDS: [usize; 2] = [2, 6];
 /// The largest MTU of a TAP device. The uplink has applied its own.
 const MTU: u32 = 65_521;
 const QUEUE_PACKETS: u32 = 4096;
-/// The most next hops that are remembered. They are learned again within a second.
-const NEXT_HOPS_MAX: usize = 4096;
+/// The most bytes of an IPv4 header, which is more than the fixed header of IPv6 has.
+const IP_HEADER_MAX_BYTES: usize = 60;
+const V6_HEADER_BYTES: usize = 40;
 
 pub(crate) struct Device {
     file: AsyncFd<File>,
@@ -39,9 +34,7 @@ pub(crate) struct Device {
     pub uplink: u32,
     pub joins_datagrams: bool,
     /// The device's own address, if it is a TAP device. The kernel delivers only frames for that address.
-    mac: Option<Mac>,
-    /// The MAC address to which the host sends the packets for each peer.
-    next_hops: Mutex<BTreeMap<IpAddr, Mac>>,
+    pub mac: Option<Mac>,
 }
 
 pub(crate) fn find_link(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
@@ -65,6 +58,10 @@ impl Device {
             let file = tun::open_clone_device()?;
             tun::attach_device(&file, &name, kind | libc::IFF_NO_PI | libc::IFF_VNET_HDR)?;
             tun::set_persistent(&file, false)?;
+            // A parked device is up, and keeps its type.
+            if is_ethernet && let Err(e) = tun::set_link_type(&file, libc::ARPHRD_IEEE802) {
+                tracing::debug!("{name} keeps its type: {e}");
+            }
             let joins_datagrams =
                 tun::enable_offloads(&file, libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN)?;
             // SAFETY: the `File` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
@@ -85,14 +82,14 @@ impl Device {
         for change in [sizes, flags] {
             rtnl.change(attempted.clone(), |handle| handle.link().set(change.build()).execute())?;
         }
-        Ok(Self { file, index, uplink, joins_datagrams, mac, next_hops: Mutex::default() })
+        Ok(Self { file, index, uplink, joins_datagrams, mac })
     }
 
     /// Returns whether the device is still as it was created, and sets it up again if it is only down.
     pub(crate) fn check(&self, rtnl: &Rtnl) -> Result<bool, KernelError> {
         let found = find_link(rtnl, &name_beside(self.uplink))?;
         let Some((_, link)) = found.filter(|(index, _)| *index == self.index) else { return Ok(false) };
-        if !link.up || link.mac != self.mac {
+        if !link.up || link.mac.is_some_and(|mac| Some(mac) != self.mac) {
             let mut change = LinkUnspec::new_with_index(self.index).up();
             if let Some(Mac(address)) = self.mac {
                 change = change.address(address.to_vec());
@@ -107,11 +104,12 @@ impl Device {
         tun::set_persistent(self.file.get_ref(), true)
     }
 
-    pub(crate) fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize> {
+    /// Returns the length of a frame, and where the kernel would have sent it.
+    pub(super) fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<(usize, NextHop)> {
         loop {
             let Ok(mut guard) = ready!(self.file.poll_read_ready(cx)) else { return Poll::Pending };
             match self.read(frame) {
-                Ok(length) => return Poll::Ready(length),
+                Ok((length, mac)) => return Poll::Ready((length, NextHop { uplink: self.uplink, mac })),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => guard.clear_ready(),
                 // The device has been deleted. Its replacement wakes the reader.
                 Err(_) => return Poll::Pending,
@@ -119,9 +117,9 @@ impl Device {
         }
     }
 
-    fn read(&self, frame: &mut [u8]) -> io::Result<usize> {
+    fn read(&self, frame: &mut [u8]) -> io::Result<(usize, Option<Mac>)> {
         if self.mac.is_none() {
-            return self.file.get_ref().read(frame);
+            return Ok((self.file.get_ref().read(frame)?, None));
         }
         let (header, packet) = frame.split_at_mut(FRAME_HEADER_BYTES);
         let mut ethernet = [0; ETHERNET_HEADER_BYTES];
@@ -129,36 +127,36 @@ impl Device {
         let length = self.file.get_ref().read_vectored(parts)?;
         shift_offsets(header, -(ETHERNET_HEADER_BYTES as i16));
 
-        let packet = &packet[..length.saturating_sub(FRAME_HEADER_BYTES + ETHERNET_HEADER_BYTES).min(packet.len())];
-        if packet.ends_with(&CAPTURE_PROBE)
-            && let Some((_, peer)) = addresses_of(packet)
-        {
-            let [a, b, c, d, e, f, ..] = ethernet;
-            self.learn_next_hop(peer, Mac([a, b, c, d, e, f]));
-        }
-        Ok(FRAME_HEADER_BYTES + packet.len())
+        let packet_bytes = length.saturating_sub(FRAME_HEADER_BYTES + ETHERNET_HEADER_BYTES).min(packet.len());
+        let [a, b, c, d, e, f, ..] = ethernet;
+        Ok((FRAME_HEADER_BYTES + packet_bytes, Some(Mac([a, b, c, d, e, f]))))
     }
 
-    fn learn_next_hop(&self, peer: IpAddr, mac: Mac) {
-        let mut next_hops = lock(&self.next_hops);
-        if next_hops.len() >= NEXT_HOPS_MAX {
-            next_hops.clear();
-        }
-        next_hops.insert(peer, mac);
-    }
-
-    /// Writes the two parts of a frame whose packet comes from `source`.
-    pub(crate) fn write(&self, frame: &[u8], rest: &[u8], source: IpAddr) -> io::Result<()> {
-        let Some(own) = self.mac else {
-            return self.file.get_ref().write_vectored(&[frame, rest].map(IoSlice::new)).map(drop);
-        };
+    /// Writes the two parts of a frame, as if it had passed `routers`, of which the last has the address `sender`.
+    pub(crate) fn write(&self, frame: &[u8], rest: &[u8], sender: Option<Mac>, routers: u8) -> io::Result<()> {
         let (&(mut header), packet) =
             frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(io::ErrorKind::InvalidInput)?;
-        shift_offsets(&mut header, ETHERNET_HEADER_BYTES as i16);
+        let first = *packet.first().ok_or(io::ErrorKind::InvalidInput)?;
+        let is_v4 = first >> 4 == 4;
+        let ip_bytes = if is_v4 { usize::from(first & 0x0f) * 4 } else { V6_HEADER_BYTES };
+        let (original, payload) = packet.split_at_checked(ip_bytes).ok_or(io::ErrorKind::InvalidInput)?;
+        let ip_header = &mut [0; IP_HEADER_MAX_BYTES][..ip_bytes];
+        ip_header.copy_from_slice(original);
+        if routers > 0 {
+            pass_routers(ip_header, routers);
+        }
 
-        let sender = lock(&self.next_hops).get(&source).copied().unwrap_or(own);
-        let ether_type = (if source.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16).to_be_bytes();
-        let parts = [&header[..], &own.0, &sender.0, &ether_type, packet, rest].map(IoSlice::new);
+        let Some(own) = self.mac else {
+            return self
+                .file
+                .get_ref()
+                .write_vectored(&[&header[..], ip_header, payload, rest].map(IoSlice::new))
+                .map(drop);
+        };
+        shift_offsets(&mut header, ETHERNET_HEADER_BYTES as i16);
+        let ether_type = (if is_v4 { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16).to_be_bytes();
+        let sender = sender.unwrap_or(own);
+        let parts = [&header[..], &own.0, &sender.0, &ether_type, ip_header, payload, rest].map(IoSlice::new);
         self.file.get_ref().write_vectored(&parts).map(drop)
     }
 }

@@ -3,7 +3,7 @@
 //! The filters use classic BPF, which needs no `bpf()` call, and can match a mark where `u32` was built without that.
 
 use crate::netlink::{Message, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute, text};
-use arctic_host::kernel::{KernelError, MarkMask, inline::capture_mark};
+use arctic_host::kernel::{KernelError, Mac, MarkMask, inline::capture_mark};
 
 /// Nearly the last priority, so that other programs' filters see each packet first, as they would without Arctic.
 const PRIORITY: u32 = 65_097;
@@ -15,6 +15,8 @@ const QDISC_KIND: &str = "clsact";
 const FILTER_KIND: &str = "bpf";
 /// The class of a filter that was added together with its qdisc. It tells a later process to remove the qdisc too.
 const CLASS_WITH_QDISC: u32 = 0x0001_0097;
+/// The class of the filter that leads carried packets past a shaper.
+const CLASS_PAST_SHAPER: u32 = 0x0002_0097;
 const MESSAGE_BYTES: usize = 20;
 const KIND: u16 = 1;
 const OPTIONS: u16 = 2;
@@ -26,6 +28,7 @@ const MIRRED_PARAMETERS: u16 = 2;
 const ACTION_STOLEN: u32 = 4;
 
 const LOAD_WORD: u16 = 0x20;
+const LOAD_HALF_WORD: u16 = 0x28;
 const AND: u16 = 0x54;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;
@@ -124,8 +127,13 @@ fn write_header(w: &mut Writer, link: u32, handle: u32, parent: u32, info: u32) 
     w.raw(&[0, link, handle, parent, info].map(u32::to_ne_bytes).concat());
 }
 
-fn write_filter_header(w: &mut Writer, place: Place, handle: u32) {
-    let info = (PRIORITY << 16) | u32::from((libc::ETH_P_ALL as u16).to_be());
+fn write_program(w: &mut Writer, program: &[Instruction]) {
+    w.bytes(BPF_LENGTH, &(program.len() as u16).to_ne_bytes());
+    w.bytes(BPF_PROGRAM, &Vec::from_iter(program.iter().flat_map(|instruction| instruction.encode())));
+}
+
+fn write_filter_header(w: &mut Writer, place: Place, priority: u32, handle: u32) {
+    let info = (priority << 16) | u32::from((libc::ETH_P_ALL as u16).to_be());
     write_header(w, place.link, handle, place.direction.parent(), info);
     w.string(KIND, FILTER_KIND);
 }
@@ -139,6 +147,7 @@ struct Listed {
     kind: String,
     /// The class of a BPF filter.
     class: Option<u32>,
+    options: Vec<u8>,
 }
 
 impl Listed {
@@ -153,12 +162,30 @@ impl Listed {
             priority: word(4) >> 16,
             kind: text(attribute(attributes, KIND)?),
             class: class.map(u32::from_ne_bytes),
+            options: attribute(attributes, OPTIONS).unwrap_or_default().to_vec(),
         })
     }
 
     /// The kernel also lists the head of each priority, which has no handle.
     fn is_our_filter(&self) -> bool {
         self.priority == PRIORITY && self.kind == FILTER_KIND && HANDLE != 0
+    }
+
+    fn leads_past_shaper(&self) -> bool {
+        self.kind == FILTER_KIND && self.class == Some(CLASS_PAST_SHAPER)
+    }
+
+    /// Each classifier nests its actions differently, but all name them.
+    fn has_action(&self, name: &[u8]) -> bool {
+        self.options.windows(name.len()).any(|bytes| bytes == name)
+    }
+
+    fn delete(&self, netlink: &Netlink, place: Place, handle: u32) -> Result<(), KernelError> {
+        let attempted = "deleting a traffic control filter".to_owned();
+        unless_gone(
+            netlink
+                .change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, self.priority, handle)),
+        )
     }
 
     fn came_with_qdisc(&self) -> bool {
@@ -190,10 +217,9 @@ impl Filter {
         let program = self.selection.program();
         let attempted = "adding a traffic control filter, which needs the kernel modules cls_bpf and act_mirred";
         let added = netlink.change(libc::RTM_NEWTFILTER, NLM_F_CREATE, attempted.to_owned(), |w| {
-            write_filter_header(w, self.from, HANDLE);
+            write_filter_header(w, self.from, PRIORITY, HANDLE);
             w.nested(OPTIONS, |w| {
-                w.bytes(BPF_LENGTH, &(program.len() as u16).to_ne_bytes());
-                w.bytes(BPF_PROGRAM, &Vec::from_iter(program.iter().flat_map(|instruction| instruction.encode())));
+                write_program(w, &program);
                 if has_own_qdisc {
                     w.bytes(BPF_CLASS, &CLASS_WITH_QDISC.to_ne_bytes());
                 }
@@ -236,13 +262,52 @@ impl Filter {
 pub(crate) fn remove_at(netlink: &Netlink, place: Place) -> Result<(), KernelError> {
     let mut ours = list_filters(netlink, place)?;
     ours.retain(Listed::is_our_filter);
-    for filter in &ours {
-        let attempted = "deleting a traffic control filter".to_owned();
-        unless_gone(
-            netlink.change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, filter.handle)),
-        )?;
+    ours.iter().try_for_each(|filter| filter.delete(netlink, place, filter.handle))?;
+    if place.direction == Direction::Egress {
+        lead_past_shaper(netlink, place.link, None, || Ok(false))?;
     }
     if ours.iter().any(Listed::came_with_qdisc) { remove_qdisc_if_empty(netlink, place.link) } else { Ok(()) }
+}
+
+/// Lets the frames for a MAC address skip an uplink's ingress filters while those are a shaper's, which has already counted the
+/// agent's UDP. Without an address, this only removes that filter. Other programs' filters must go on seeing each packet.
+pub(crate) fn lead_past_shaper(
+    netlink: &Netlink,
+    uplink: u32,
+    to: Option<Mac>,
+    has_ifb: impl FnOnce() -> Result<bool, KernelError>,
+) -> Result<(), KernelError> {
+    let place = Place { link: uplink, direction: Direction::Ingress };
+    let listed = list_filters(netlink, place)?;
+    let own = listed.iter().find(|filter| filter.leads_past_shaper());
+    let foreign = Vec::from_iter(listed.iter().filter(|filter| own.is_none_or(|own| own.priority != filter.priority)));
+
+    let has_action = |name| foreign.iter().any(|filter| filter.has_action(name));
+    let is_shaper = foreign.iter().all(|filter| filter.kind != FILTER_KIND)
+        && (has_action(b"police\0") || (has_action(b"mirred\0") && has_ifb()?));
+    let before = foreign.iter().map(|filter| filter.priority - 1).min().filter(|priority| *priority > 0);
+    let wanted = to.zip(before).filter(|_| is_shaper);
+    if own.map(|own| own.priority) == wanted.map(|(_, priority)| priority) {
+        return Ok(());
+    }
+
+    own.map_or(Ok(()), |own| own.delete(netlink, place, 0))?;
+    let Some((Mac([a, b, c, d, e, f]), priority)) = wanted else { return Ok(()) };
+    let program = [
+        Instruction::new(LOAD_WORD, 0),
+        Instruction::compare(u32::from_be_bytes([a, b, c, d]), [0, 2]),
+        Instruction::new(LOAD_HALF_WORD, 4),
+        Instruction::compare(u32::from_be_bytes([0, 0, e, f]), [1, 0]),
+        NO_MATCH,
+        MATCH,
+    ];
+    netlink.change(libc::RTM_NEWTFILTER, NLM_F_CREATE, "adding a filter before the shaper's".to_owned(), |w| {
+        write_filter_header(w, place, priority, HANDLE);
+        w.nested(OPTIONS, |w| {
+            write_program(w, &program);
+            w.bytes(BPF_CLASS, &CLASS_PAST_SHAPER.to_ne_bytes());
+        });
+    })
 }
 
 fn remove_qdisc_if_empty(netlink: &Netlink, link: u32) -> Result<(), KernelError> {

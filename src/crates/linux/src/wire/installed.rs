@@ -5,7 +5,13 @@ use super::{
     filter::{self, Direction, Filter, FilterError, Place, Selection},
     upgrade,
 };
-use crate::{failed, netlink::Netlink, nft, rtnl::Rtnl};
+use crate::{
+    failed, link,
+    netlink::Netlink,
+    nflog::{COPY_BYTES, Listener},
+    nft,
+    rtnl::Rtnl,
+};
 use arctic_core::model::{Finding, shell_word};
 use arctic_host::{
     inline::{WIRE_CHECK, WirePlan},
@@ -23,7 +29,7 @@ use tokio::time::Instant;
 /// How long a filter that another program has deleted stays away. That program may be about to add its own qdisc, which would
 /// fail beside Arctic's.
 const YIELD_FOR: Duration = Duration::from_secs(3);
-const LOAD_MODULES: &str = "modprobe -a tun nf_tables sch_ingress cls_bpf act_mirred";
+const LOAD_MODULES: &str = "modprobe -a tun nf_tables nft_log nfnetlink_log sch_ingress cls_bpf act_mirred";
 
 pub(crate) struct Installed {
     mask: MarkMask,
@@ -34,6 +40,7 @@ pub(crate) struct Installed {
     written: Option<WirePlan>,
     devices: BTreeMap<String, Arc<Device>>,
     filters: Vec<KnownFilter>,
+    pub probes: Option<Arc<Listener>>,
 }
 
 struct KnownFilter {
@@ -90,6 +97,7 @@ impl Installed {
             written: None,
             devices: BTreeMap::new(),
             filters: vec![],
+            probes: None,
         })
     }
 
@@ -139,6 +147,12 @@ impl Installed {
 
     /// Creates the device beside an interface, and the filters that connect the two.
     fn attach(&mut self, interface: &str) -> Result<(), Fault> {
+        // Without a device, the capture probes fail, so the peers send nothing that would need a proof.
+        if self.probes.is_none() {
+            let listener = Listener::open(inline::PROBES_GROUP, COPY_BYTES);
+            self.probes = Some(Arc::new(listener.map_err(|e| failed("listening for the probes of the peers", &e))?));
+        }
+
         // The next plan will lack an interface that has gone.
         let Some((uplink, link)) = device::find_link(&self.rtnl, interface)? else { return Ok(()) };
         let known = self.devices.get(interface).filter(|device| device.uplink == uplink);
@@ -154,7 +168,10 @@ impl Installed {
         let ingress = |link| Place { link, direction: Direction::Ingress };
         let egress = |link| Place { link, direction: Direction::Egress };
         self.ensure(Filter { from: ingress(device), selection: Selection::All, to: ingress(uplink) })?;
-        self.ensure(Filter { from: egress(uplink), selection: Selection::Marked(self.mask), to: egress(device) })
+        self.ensure(Filter { from: egress(uplink), selection: Selection::Marked(self.mask), to: egress(device) })?;
+
+        let has_ifb = || Ok(link::read(&self.rtnl)?.links.values().any(|link| link.kind.as_deref() == Some("ifb")));
+        Ok(filter::lead_past_shaper(&self.traffic_control, uplink, self.devices[interface].mac, has_ifb)?)
     }
 
     fn ensure(&mut self, filter: Filter) -> Result<(), Fault> {
@@ -163,7 +180,8 @@ impl Installed {
             if filter.exists(&self.traffic_control)? {
                 return Ok(());
             }
-            if known.missing_since.get_or_insert_with(Instant::now).elapsed() < YIELD_FOR {
+            let is_on_uplink = filter.selection != Selection::All;
+            if is_on_uplink && known.missing_since.get_or_insert_with(Instant::now).elapsed() < YIELD_FOR {
                 return Err(Fault::Deleted);
             }
         }
@@ -175,6 +193,7 @@ impl Installed {
     }
 
     pub(crate) fn park(&mut self) {
+        self.probes = None;
         for device in std::mem::take(&mut self.devices).values() {
             if let Err(e) = device.park() {
                 tracing::warn!("cannot keep the inline device, so packets are lost during the reload: {e}");
@@ -189,6 +208,7 @@ impl Installed {
             tracing::debug!("{e}");
         }
         self.written = None;
+        self.probes = None;
         self.devices.clear();
         self.filters.clear();
     }

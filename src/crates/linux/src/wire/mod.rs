@@ -5,26 +5,33 @@
 //! | `installed` | Keeps the nftables table, the filters and the devices in line with a plan. |
 //! | `filter` | Writes the traffic control filters. |
 //! | `device` | The TAP or TUN device beside each uplink. |
+//! | `hops` | Remembers the interfaces and next hops of each pair of addresses. |
 //! | `upgrade` | Removes what an agent of 0.7.0 has needed for its proxied connections. |
 
 mod device;
 mod filter;
+mod hops;
 mod installed;
 mod upgrade;
 
-pub use device::NAME_START;
+pub use arctic_host::kernel::inline::DEVICE_NAME_START as NAME_START;
 pub use installed::{check_support, remove_all};
 pub(crate) use upgrade::RULE_PROTOCOL;
 
 use crate::{
     netlink::{Netlink, messages},
+    nflog::{Listener, Logged},
     nft::{self, NFNLGRP_NFTABLES},
+    packet,
     routing::host_routes,
     rtnl::Rtnl,
 };
 use arctic_core::{
     model::{Finding, lock},
-    wire::ip::{self, TcpEnds},
+    wire::{
+        inline::Flow,
+        ip::{self, TcpEnds},
+    },
 };
 use arctic_host::{
     env::BoxFuture,
@@ -32,6 +39,7 @@ use arctic_host::{
     kernel::MarkMask,
 };
 use device::{Device, FRAME_HEADER_BYTES};
+use hops::{Hops, Pair};
 use installed::Installed;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{
@@ -44,7 +52,10 @@ use std::{
     },
     task::{Context, Poll, Waker},
 };
-use tokio::io::unix::AsyncFd;
+use tokio::{io::unix::AsyncFd, sync::watch};
+
+/// How much the packets that the agent puts on the wire may take in the uplink's queue.
+const RELEASED_MAX_BYTES: usize = 4 << 20;
 
 pub struct LinuxWire {
     mask: MarkMask,
@@ -57,6 +68,9 @@ pub struct LinuxWire {
     routes: Rtnl,
     /// Reads the pins of connections. It has its own lock, so that no burst waits for a change of the table.
     pins: Mutex<Netlink>,
+    probes: watch::Sender<Option<Arc<Listener>>>,
+    releasing: socket2::Socket,
+    hops: Mutex<Hops>,
 }
 
 /// What the packet path needs. It has its own lock, so that no packet waits for a netlink request.
@@ -72,6 +86,8 @@ impl LinuxWire {
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let installed = Installed::open(mask)?;
         let notifications = Netlink::open_listening(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
+        let releasing = packet::for_next_hops()?;
+        releasing.set_send_buffer_size(RELEASED_MAX_BYTES)?;
         Ok(Self {
             mask,
             own_port: installed.netfilter.port(),
@@ -82,7 +98,34 @@ impl LinuxWire {
             is_damaged: AtomicBool::new(false),
             routes: Rtnl::open_strict()?,
             pins: Mutex::new(Netlink::open(NETLINK_NETFILTER)?),
+            probes: watch::Sender::new(None),
+            releasing,
+            hops: Mutex::default(),
         })
+    }
+
+    /// Returns a probe if it has come by an inline interface, and notes which that is.
+    fn read_probe(&self, logged: Logged<'_>) -> Option<Vec<u8>> {
+        let (remote, local) = addresses_of(logged.packet)?;
+        let is_inline = |link: &u32| lock(&self.attached).devices.iter().any(|device| device.uplink == *link);
+        let uplink = logged.entered_by.filter(is_inline)?;
+        lock(&self.hops).note_probe(Pair { remote, local }, uplink);
+        Some(logged.packet.to_vec())
+    }
+
+    async fn wait_for_probes(&self) -> Vec<Vec<u8>> {
+        let mut listeners = self.probes.subscribe();
+        loop {
+            let listener = listeners.borrow_and_update().clone();
+            if let Some(listener) = listener {
+                match listener.receive(|logged| self.read_probe(logged)).await {
+                    Ok(probes) => return probes,
+                    Err(e) => tracing::warn!("cannot receive the probes of the inline peers: {e}"),
+                }
+            }
+            // `self` owns the sender, so the channel stays open.
+            let _ = listeners.changed().await;
+        }
     }
 
     fn attach(&self, next: Attached) {
@@ -111,6 +154,7 @@ impl Wire for LinuxWire {
         let mut installed = lock(&self.installed);
         let faults = installed.apply(plan, self.is_damaged.swap(false, Relaxed));
 
+        self.probes.send_replace(installed.probes.clone());
         let devices = installed.devices();
         let device_of = |interface: &String| devices.get(interface).cloned();
         self.attach(Attached {
@@ -138,6 +182,14 @@ impl Wire for LinuxWire {
         })
     }
 
+    fn inherited_flows(&self) -> BTreeSet<Flow> {
+        nft::inline::read_flows(&lock(&self.pins)).inspect_err(|e| tracing::debug!("{e}")).unwrap_or_default()
+    }
+
+    fn used(&self) -> BTreeSet<IpAddr> {
+        nft::inline::read_used(&lock(&self.pins)).inspect_err(|e| tracing::debug!("{e}")).unwrap_or_default()
+    }
+
     fn held(&self) -> BTreeSet<TcpEnds> {
         nft::inline::read_held(&lock(&self.pins)).unwrap_or_else(|e| {
             tracing::warn!("cannot find out whether an earlier agent has lost the data of connections: {e}");
@@ -157,7 +209,10 @@ impl Wire for LinuxWire {
     fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize> {
         let mut attached = lock(&self.attached);
         for place in 0..attached.devices.len() {
-            if let Poll::Ready(length) = attached.devices[place].poll_read(cx, frame) {
+            if let Poll::Ready((length, hop)) = attached.devices[place].poll_read(cx, frame) {
+                if let Some((local, remote)) = frame.get(FRAME_HEADER_BYTES..length).and_then(addresses_of) {
+                    lock(&self.hops).note_leaving(Pair { remote, local }, hop);
+                }
                 // The devices take turns.
                 attached.devices.rotate_left(place + 1);
                 return Poll::Ready(length);
@@ -167,11 +222,36 @@ impl Wire for LinuxWire {
         Poll::Pending
     }
 
+    fn release(&self, packet: &[u8]) -> io::Result<()> {
+        let (local, remote) = addresses_of(packet).ok_or(io::ErrorKind::InvalidInput)?;
+        let hop = lock(&self.hops).next_hop(Pair { remote, local }).ok_or(io::ErrorKind::HostUnreachable)?;
+        packet::send_to_next_hop(&self.releasing, hop.uplink, hop.mac, packet)
+    }
+
+    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>> {
+        Box::pin(self.wait_for_probes())
+    }
+
+    fn set_routers(&self, remote: IpAddr, routers: u8) {
+        lock(&self.hops).routers.insert(remote, routers);
+    }
+
     fn write(&self, frame: &[u8], rest: &[u8]) -> io::Result<()> {
         let ends = frame.get(FRAME_HEADER_BYTES..).and_then(addresses_of);
-        let (source, dest) = ends.ok_or(io::ErrorKind::InvalidInput)?;
-        let device = lock(&self.attached).by_address.get(&dest).cloned();
-        device.ok_or(io::ErrorKind::AddrNotAvailable)?.write(frame, rest, source)
+        let pair = ends.map(|(remote, local)| Pair { remote, local }).ok_or(io::ErrorKind::InvalidInput)?;
+        let hops = lock(&self.hops);
+        let (uplink, next_hop) = (hops.arrival(pair), hops.next_hop(pair));
+        let routers = hops.routers.get(&pair.remote).copied().unwrap_or(0);
+        drop(hops);
+
+        let attached = lock(&self.attached);
+        let learned = attached.devices.iter().find(|device| Some(device.uplink) == uplink);
+        let device =
+            learned.or(attached.by_address.get(&pair.local)).cloned().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        drop(attached);
+
+        let sender = next_hop.filter(|hop| hop.uplink == device.uplink).and_then(|hop| hop.mac);
+        device.write(frame, rest, sender, routers)
     }
 
     fn joins_datagrams(&self) -> bool {
@@ -179,6 +259,7 @@ impl Wire for LinuxWire {
     }
 
     fn park(&self) {
+        self.probes.send_replace(None);
         lock(&self.installed).park();
         self.attach(Attached::default());
     }
@@ -189,6 +270,7 @@ impl Wire for LinuxWire {
 
     fn remove(&self) {
         self.attach(Attached::default());
+        self.probes.send_replace(None);
         lock(&self.installed).forget();
         if let Err(e) = remove_all() {
             tracing::warn!("cannot remove the inline rules and filters, which stay without effect: {e}");

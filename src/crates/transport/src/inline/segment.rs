@@ -127,7 +127,7 @@ impl<'a> Segment<'a> {
         let options = headers.get(HEADER_BYTES..)?;
 
         let is_whole = header.part == Part::Whole;
-        let is_intact = || fold(sum_of(bytes, pseudo_sum(header.source, header.dest, bytes.len()))) == 0xffff;
+        let is_intact = || fold(sum_of(bytes, pseudo_sum(header.source, header.dest, TCP, bytes.len()))) == 0xffff;
         if is_whole && !offload.needs_checksum && !is_intact() {
             return None;
         }
@@ -210,7 +210,7 @@ impl Head {
         frame.put_u32(self.ack.0);
         frame.extend([((header_bytes / 4) << 4) as u8, self.flags]);
         frame.put_u16(self.window);
-        frame.put_u16(fold(pseudo_sum(source.ip(), dest.ip(), header_bytes + data_bytes)));
+        frame.put_u16(fold(pseudo_sum(source.ip(), dest.ip(), TCP, header_bytes + data_bytes)));
         frame.put_u16(self.urgent);
         if let Some(Stamps { own, echo }) = self.stamps {
             frame.extend([OPTION_NOP, OPTION_NOP, OPTION_TIMESTAMPS, 10]);
@@ -246,8 +246,8 @@ impl Head {
     }
 }
 
-fn pseudo_sum(source: IpAddr, dest: IpAddr, segment_bytes: usize) -> u32 {
-    [source, dest].into_iter().fold(u32::from(TCP) + segment_bytes as u32, |sum, address| match address {
+pub(super) fn pseudo_sum(source: IpAddr, dest: IpAddr, protocol: u8, segment_bytes: usize) -> u32 {
+    [source, dest].into_iter().fold(u32::from(protocol) + segment_bytes as u32, |sum, address| match address {
         IpAddr::V4(address) => sum_of(&address.octets(), sum),
         IpAddr::V6(address) => sum_of(&address.octets(), sum),
     })

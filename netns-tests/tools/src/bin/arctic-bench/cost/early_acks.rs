@@ -148,7 +148,8 @@ pub(crate) fn compare_costs(plan: &Plan, earlier: &Path, verdicts: &mut Verdicts
             None => verdicts.at_least(figure, Some(compared.ratios.median()), 0.9),
         }
     }
-    let [own, _] = pairs;
+    drop(pairs);
+    let own = Servers::start(TwoSites::build_with(Lab::new("bench")?, Profile::CLEAN, 1, true)?, "--inline", None)?;
     verdicts.at_most("MiB of an agent beside 15,000 idle connections", Some(memory_when_idle(own)?), IDLE_MIB_MAX);
     Ok(())
 }

@@ -74,6 +74,8 @@ pub struct SitesUpdateArgs {
     pub short_cut: super::ShortCut,
     #[command(flatten)]
     pub managed: super::switches::Managed,
+    #[command(flatten)]
+    pub carry_near: super::switches::CarryNear,
 }
 
 #[derive(Args, Clone)]

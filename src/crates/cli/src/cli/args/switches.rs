@@ -68,6 +68,12 @@ switch!(
     "Let an inline server acknowledge bulk TCP early; --no-short-cut carries all of it as plain packets"
 );
 switch!(
+    CarryNear,
+    carry_near,
+    no_carry_near,
+    "Encrypt an inline server's traffic even where that gains no speed, as with near peers or throttled UDP"
+);
+switch!(
     FailOpen,
     fail_open,
     no_fail_open,

@@ -51,6 +51,8 @@ pub struct UpArgs {
     pub keep_addresses: super::KeepAddresses,
     #[command(flatten)]
     pub managed: super::switches::Managed,
+    #[command(flatten)]
+    pub carry_near: super::switches::CarryNear,
 }
 
 impl UpArgs {
@@ -67,7 +69,12 @@ impl UpArgs {
         values.contains(&true)
             || self.server_flag().is_some()
             || lists != [0; 3]
-            || [self.fail_closed.given(), self.fail_open.given(), self.keep_addresses.given(), self.managed.given()]
-                != [None; 4]
+            || [
+                self.fail_closed.given(),
+                self.fail_open.given(),
+                self.keep_addresses.given(),
+                self.managed.given(),
+                self.carry_near.given(),
+            ] != [None; 5]
     }
 }

@@ -29,6 +29,7 @@ pub(crate) async fn run(globals: &Globals, command: &SitesCommand) -> Result<(),
         options = given_options(json!({
             "fail_closed": args.fail_closed.given(),
             "fail_open": args.fail_open.given(),
+            "carry_near": args.carry_near.given(),
             "managed": args.managed.given(),
             "keep_addresses": args.keep_addresses.given(),
             "transport_type": args.transport,
@@ -211,6 +212,7 @@ pub(super) fn describe(site: &Site) -> String {
     lines.extend((limit > 0).then(|| ("Bandwidth limit", format!("{limit} Mbit/s for each site"))));
     lines.extend(site.class.clone().map(|class| ("Class", class)));
     lines.extend(site.fail_open.map(|is_on| ("Fails open", yes_or_no(is_on))));
+    lines.extend(site.carry_near.map(|is_on| ("Carry near", yes_or_no(is_on))));
     lines.extend(site.managed.map(|is_on| ("Managed", yes_or_no(is_on))));
     lines.extend(site.avoid_metered.then(|| ("Avoids metered", yes_or_no(true))));
     lines.extend(site.granted.as_ref().map(|networks| ("May offer", listed(networks))));

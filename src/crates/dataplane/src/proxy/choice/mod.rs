@@ -27,7 +27,9 @@ pub(crate) struct Chooser {
 /// What makes `kcp` much slower than `tcp`.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum KcpLimit {
-    Path { bytes_per_s: u64 },
+    Path {
+        bytes_per_s: u64,
+    },
     /// `tcp` costs less processor time, and the path is so short or so clean that it is no slower.
     Processor,
 }

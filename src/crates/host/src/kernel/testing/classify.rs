@@ -393,7 +393,12 @@ impl<'a> Walk<'a> {
             Match::Judged(family) => Family::of(packet.dest) == *family,
             Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
             Match::TcpOption(_) | Match::HasDscp(_) => false,
-            Match::EndsIn(..) | Match::ConnectionIn { .. } | Match::TransportBytes { .. } => {
+            Match::NoLongerThan(_)
+            | Match::Identified(..)
+            | Match::EnteredByNameWith(_)
+            | Match::EndsIn(..)
+            | Match::ConnectionIn { .. }
+            | Match::TransportBytes { .. } => {
                 unreachable!("only the table of an inline server has this match")
             }
             // A test packet follows a trial which has found no masquerading.

@@ -38,6 +38,7 @@ fn set(Set { name, elements }: &Set) -> String {
 
     let (declaration, elements) = match elements {
         Elements::Liveness => (expiring("nf_proto".into(), LIVENESS_TIMEOUT).0, vec!["ipv4, ipv6".to_owned()]),
+        Elements::Lease => (expiring("nf_proto".into(), crate::inline::LEASE).0, vec!["ipv4, ipv6".to_owned()]),
         Elements::IcmpErrors => {
             ("inet_proto . ct_state".into(), vec!["icmp . related, ipv6-icmp . related".to_owned()])
         }
@@ -193,6 +194,10 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::TransportBytes { protocol: number, offset, bytes } => {
             format!("meta l4proto {} @th,{},64 {:#x}", protocol(*number), 8 * offset, u64::from_be_bytes(*bytes))
         }
+        Match::NoLongerThan(bytes) => format!("meta length <= {bytes}"),
+        Match::Identified(Family::V4, id) => format!("ip id {id}"),
+        Match::Identified(Family::V6, id) => format!("ip6 flowlabel {id}"),
+        Match::EnteredByNameWith(start) => format!("iifname \"{start}*\""),
         Match::Pushed => "tcp flags & psh == psh".into(),
         Match::Opening => format!("{flags} == syn"),
         Match::NotOpening => format!("{flags} != syn"),

@@ -7,7 +7,7 @@ use super::{
 use arctic_host::kernel::{Family, Label, sets};
 use std::ops::RangeInclusive;
 
-const CMP_GT: u32 = 4;
+pub(super) const CMP_GT: u32 = 4;
 const META_LENGTH: u32 = 0;
 const CT_SOURCE_PORT: u32 = 11;
 const CT_PACKETS: u32 = 14;
@@ -67,10 +67,10 @@ impl Expressions {
         self.compare(CMP_LTE, &bytes.to_be_bytes());
     }
 
-    pub(super) fn longer_than(&mut self, bytes: u32) {
+    pub(super) fn compare_length(&mut self, op: u32, bytes: u32) {
         self.meta(META_LENGTH, REG_1);
         self.make_big_endian(4);
-        self.compare(CMP_GT, &bytes.to_be_bytes());
+        self.compare(op, &bytes.to_be_bytes());
     }
 
     pub(super) fn pushed(&mut self) {

@@ -1,6 +1,6 @@
 //! The expressions that only the table of an inline server needs.
 
-use super::{CMP_EQ, DEST, Expressions, REG_1, SOURCE, TRANSPORT_HEADER};
+use super::{CMP_EQ, DEST, Expressions, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
 use arctic_host::kernel::Family;
 
 const DYNSET_DELETE: u32 = 2;
@@ -10,6 +10,19 @@ impl Expressions {
         self.protocol(protocol);
         self.payload(REG_1, TRANSPORT_HEADER, offset, 8);
         self.compare(CMP_EQ, bytes);
+    }
+
+    pub(super) fn identified(&mut self, family: Family, id: u16) {
+        let [high, low] = id.to_be_bytes();
+        self.family(family);
+        if family == Family::V4 {
+            self.payload(REG_1, NETWORK_HEADER, 4, 2);
+            self.compare(CMP_EQ, &[high, low]);
+        } else {
+            self.payload(REG_1, NETWORK_HEADER, 1, 3);
+            self.mask(&[0x0f, 0xff, 0xff], &[0; 3]);
+            self.compare(CMP_EQ, &[0, high, low]);
+        }
     }
 
     /// Looks up the source and the destination together.

@@ -414,7 +414,13 @@ impl Expressions {
             Match::OpenedFromPort(port) => self.opened_from_port(*port),
             Match::OriginalPackets(range) => self.original_packets(range),
             Match::OriginalBytesTo(bytes) => self.original_bytes_to(*bytes),
-            Match::LongerThan(bytes) => self.longer_than(*bytes),
+            Match::LongerThan(bytes) => self.compare_length(connections::CMP_GT, *bytes),
+            Match::NoLongerThan(bytes) => self.compare_length(CMP_LTE, *bytes),
+            Match::Identified(family, id) => self.identified(*family, *id),
+            Match::EnteredByNameWith(start) => {
+                self.meta(META_IIFNAME, REG_1);
+                self.compare(CMP_EQ, start.as_bytes());
+            }
             Match::DestTranslated => self.dest_translated(),
             Match::EndsIn(family, set) => self.look_up_ends(*family, set),
             Match::ConnectionIn { family, set, is_reversed } => self.look_up_connection(*family, set, *is_reversed),

@@ -4,21 +4,25 @@ use super::{OfferStatus, SeenOffer, Sites};
 use crate::events::kinds::{InlineChange, NewEvent};
 use arctic_cluster::{license::IP_TUNNEL, membership};
 use arctic_core::{
-    model::{CollectMap, Finding, OnWire, PeerId, Refused, shell_word},
+    model::{CollectMap, Finding, INLINE_ADDRESSES_MAX, OnWire, PeerId, Refused, shell_word},
     routing::{Offer, is_single_address},
-    wire::record::SiteRecord,
+    wire::{
+        ip::{TCP, UDP},
+        record::SiteRecord,
+    },
 };
 use arctic_host::inline::{InlineStatus, WIRE_CHECK};
 use arctic_store::{InlineBar, InlineOffers, PeerOffers, StoreError};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 use tokio::time::{sleep, timeout};
 
 const CHECK: &str = "inline.clear";
+const CARRY_ANYWAY: &str = "To have it encrypted all the same, run `arctic sites update --carry-near`.";
 /// How long `arctic up` waits for the first result of each address.
 const SETTLED_WITHIN: Duration = Duration::from_secs(6);
 
@@ -39,6 +43,16 @@ enum Weight {
     /// It is a problem only if none of the peer's addresses is carried, because servers often have addresses that others cannot reach.
     Minor,
     Problem,
+    /// The wire is the better way, or the operator has chosen it.
+    Intended,
+}
+
+/// Returns the finding of a server that has more addresses than it can offer.
+pub(super) fn too_many_addresses(left_out: usize) -> Option<Finding> {
+    let cause = format!(
+        "traffic for {left_out} of this host's addresses is left out, because it offers at most {INLINE_ADDRESSES_MAX}"
+    );
+    (left_out > 0).then(|| Finding::new(CHECK, cause, "To see those that it offers, run `arctic sites list`."))
 }
 
 fn cause(weight: Weight, reason: impl Into<String>, fix: impl Into<String>) -> Cause {
@@ -50,7 +64,10 @@ fn cause(weight: Weight, reason: impl Into<String>, fix: impl Into<String>) -> C
 pub(super) struct InlineReport {
     own: Vec<IpAddr>,
     is_inline: bool,
+    /// Whether the operator wants the encryption, and so must hear of all that takes the wire.
+    carries_near: bool,
     faults: Vec<Finding>,
+    unproven: Vec<Finding>,
     addresses: BTreeMap<(PeerId, IpAddr), Option<Cause>>,
     names: BTreeMap<PeerId, String>,
 }
@@ -62,6 +79,14 @@ pub(super) fn tunnel_server_offers(record: &SiteRecord) -> &[ipnet::IpNet] {
     let is_server =
         record.keep_addresses && record.site.accept_routes && offers.iter().all(|offer| is_single_address(*offer));
     if is_server { offers } else { &[] }
+}
+
+fn describe_flow(protocol: u8, to: SocketAddr) -> String {
+    match protocol {
+        TCP => format!("TCP to {to}"),
+        UDP => format!("UDP to {to}"),
+        _ => format!("IP protocol {protocol} to {}", to.ip()),
+    }
 }
 
 impl InlineReport {
@@ -155,6 +180,18 @@ impl InlineReport {
                 format!("{name} does not take this host's matching address"),
                 format!("Run `arctic sites list` on {name} for the reason."),
             ),
+            OnWire::PeerTooOld => problem(
+                format!("{name} runs 0.7.0, which would pass the provider's firewall"),
+                format!("Upgrade {name}, or accept that with `arctic sites update --carry-near`."),
+            ),
+            OnWire::SmallMtu => cause(
+                if self.carries_near { Weight::Problem } else { Weight::Intended },
+                format!("the path to {name} drops packets of 1,280 bytes"),
+                "Arctic carries it once the path passes them.",
+            ),
+            OnWire::Near => cause(Weight::Intended, format!("{name} is near, and the path loses nothing"), CARRY_ANYWAY),
+            OnWire::Throttled => cause(Weight::Intended, format!("the path to {name} throttles UDP"), CARRY_ANYWAY),
+            OnWire::Direct => cause(Weight::Intended, "a direct route covers it", "arctic routes list"),
         }
     }
 
@@ -168,7 +205,9 @@ impl InlineReport {
 
     /// Returns the faults of this host, and one finding for each peer and cause.
     fn findings(&self) -> Vec<Finding> {
-        let served = BTreeSet::from_iter(self.carried().into_iter().map(|(peer, _)| peer));
+        let is_well = |cause: &Option<Cause>| cause.as_ref().is_none_or(|cause| cause.weight == Weight::Intended);
+        let served =
+            BTreeSet::from_iter(self.addresses.iter().filter(|(_, cause)| is_well(cause)).map(|((peer, _), _)| *peer));
         let mut grouped = BTreeMap::<_, Vec<String>>::new();
         for ((peer, address), cause) in &self.addresses {
             let counts = |cause: &&Cause| {
@@ -183,7 +222,7 @@ impl InlineReport {
             let (name, addresses) = (self.name(peer), addresses.join(", "));
             Finding::new(CHECK, format!("traffic with {name} ({addresses}) travels in clear, because {reason}"), fix)
         });
-        self.faults.iter().cloned().chain(in_clear).collect()
+        self.faults.iter().chain(&self.unproven).cloned().chain(in_clear).collect()
     }
 
     /// Adds the inline offers to a list, and explains those of servers with a tunnel.
@@ -248,10 +287,21 @@ impl Sites {
         let mut report = InlineReport {
             own: settings.iter().flat_map(|settings| settings.offered()).collect(),
             is_inline: settings.is_some(),
+            carries_near: settings.as_ref().is_some_and(|settings| settings.carry_near),
             faults: status.faults.clone().unwrap_or_default(),
+            unproven: vec![],
             addresses: BTreeMap::new(),
             names: members.iter().map(|member| (member.peer_id, member.display_name())).collect_map(),
         };
+        for (peer, (protocol, to)) in &status.unproven {
+            let (name, flow) = (report.name(*peer), describe_flow(*protocol, *to));
+            let cause = format!("{flow} has taken the wire in clear, because its probe has not reached {name}");
+            report.unproven.push(Finding::new(
+                CHECK,
+                cause,
+                format!("If {name} should get it, open the provider's firewall for it."),
+            ));
+        }
         let problem = |reason: &str, fix| Some(cause(Weight::Problem, reason, fix));
         let unlicensed = format!("the license does not include the feature {IP_TUNNEL}");
         let grants = self.store.read(|v| membership::grants(v))?;

@@ -99,7 +99,9 @@ impl Sites {
         let mut host = self.env.kernel.changes();
         let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
         let mut rested_at = Instant::now();
+        let mut inline = self.inline_status.subscribe();
         loop {
+            let pairings = inline.borrow().pairings.clone();
             let kept = self.keep_policy().await.and(self.keep_cluster_policy().await);
             let kept = kept.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let (began, mut followed) = (Instant::now(), Ok(()));
@@ -120,6 +122,7 @@ impl Sites {
                 Ok(()) = host.changed() => {}
                 Ok(()) = routes.changed() => {}
                 Ok(()) = proven.changed() => {}
+                true = async { inline.wait_for(|status| status.pairings != pairings).await.is_ok() } => {}
                 () = self.router_claims.changed() => {}
                 () = sleep_until(rested_at), if is_resting => {}
                 () = sleep(ORPHAN_CHECK_INTERVAL), if matches!(kept, Ok(true)) => {}
@@ -190,9 +193,13 @@ impl Sites {
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
         let tunnels = facts.links.iter().filter(|(_, link)| link.mac.is_none()).map(|(index, _)| *index).collect();
         let mut links = None;
-        if self.store.read(|v| v.inline_settings(own))?.is_some() {
+        let settings = self.store.read(|v| v.inline_settings(own))?;
+        if settings.is_some() {
             links = Some(self.env.kernel.read_uplinks().await.map_err(Refused::internal)?);
         }
+        let left_out = settings.zip(links.as_ref()).map_or(0, |(settings, links)| plan::left_out(&settings, links));
+        self.findings.set("inline addresses", Vec::from_iter(inline::too_many_addresses(left_out)));
+        let pairings = self.inline_status.borrow().pairings.clone();
 
         let published = self.store.read(|v| membership::site_record(v, own))?.addresses;
         let mut shared = plan::addresses_in_shared_offers(own, &sites, &addresses);
@@ -205,7 +212,7 @@ impl Sites {
 
         let port = self.local.own(&self.local.participant()?).api_port.get();
         let routed = plan::addresses_in(&self.store.read(|v| plan::routed_networks(v, own))?, &addresses, port);
-        Ok(Host { attached, addresses, routed, shared, tunnels, routing, judged, proven, links })
+        Ok(Host { attached, addresses, routed, shared, tunnels, routing, judged, proven, links, pairings })
     }
 }
 

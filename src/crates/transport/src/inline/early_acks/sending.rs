@@ -14,6 +14,8 @@ use std::{collections::VecDeque, time::Duration};
 const BACKLOG_BYTES: usize = 256 << 10;
 /// The window is announced again when it has opened this much.
 const WINDOW_STEP_BYTES: usize = BACKLOG_BYTES / 4;
+/// So many segments of a burst get an ACK each. A sender that paces needs those samples to forget the RTT of its handshake.
+const QUICK_ACKS: u8 = 64;
 /// The shortest time for which a sender still counts as sending in bulk. It is at least one RTT.
 const LINGER_MIN: Duration = Duration::from_millis(100);
 
@@ -96,6 +98,7 @@ pub(super) struct Sending {
     edge: Seq,
     widest_edge: Seq,
     is_ack_due: bool,
+    quick_acks: u8,
     /// The sender's acknowledgement and window that the receiver has last been sent.
     shared: (Seq, u16),
     /// Whether the kernel would remember the loss of held bytes. Nothing is acknowledged early before that.
@@ -123,6 +126,7 @@ impl Sending {
             edge: held.end,
             widest_edge: view.remote.edge().later(held.end),
             is_ack_due: false,
+            quick_acks: QUICK_ACKS,
             shared: (view.local.ack, view.local.window),
             is_recorded: false,
             has_finished: false,
@@ -288,7 +292,9 @@ impl Sending {
                 self.moved_at = now;
             }
             view.echo = last.stamp();
-            self.told = last.data_end();
+            let (end, segment_bytes) = (last.data_end(), usize::from(last.head.packet_data_max));
+            self.acknowledge_singly(end, segment_bytes, view, out);
+            self.told = end;
             self.is_ack_due = true;
         }
 
@@ -303,6 +309,16 @@ impl Sending {
             self.is_ack_due = false;
             self.edge = edge;
             self.widest_edge = self.widest_edge.later(edge);
+            self.show(view);
+            out.deliver(&Segment::new(view.ack_for_local(view.acceptable_seq()), &[]));
+        }
+    }
+
+    /// Acknowledges each segment that ends before `end`. The window does not move yet, so the sender first hears all of them.
+    fn acknowledge_singly(&mut self, end: Seq, segment_bytes: usize, view: &mut View, out: &mut impl Outputs) {
+        while self.quick_acks > 0 && end.beyond(self.told) > segment_bytes {
+            self.quick_acks -= 1;
+            self.told = self.told + segment_bytes;
             self.show(view);
             out.deliver(&Segment::new(view.ack_for_local(view.acceptable_seq()), &[]));
         }

@@ -14,8 +14,8 @@ use serde_json::json;
 use std::net::IpAddr;
 
 const ABOUT_INLINE: &str = "\
-Inline is for speed. Whoever blocks Arctic's ports gets the traffic in clear, a policy is no access control for it, and a \
-provider's firewall no longer sees its ports. To enforce encryption, use --host-to-host.";
+Inline is for speed. Traffic with near servers stays on the wire, and whoever blocks Arctic's ports gets the rest in clear. \
+To enforce encryption, use --host-to-host.";
 const ABOUT_TUNNEL: &str = "\
 A tunnel changes what the servers see:
   - The other server's packets arrive on arctic-tun*, so rules and programs that are bound to the uplink miss them.
@@ -32,6 +32,7 @@ pub(super) struct Applied {
 pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> Result<Applied, CliError> {
     let is_server = args.host_to_host.is_some();
     let accept_routes = (args.accept_routes || is_server).then_some(true);
+    let public = Vec::from_iter(public_addresses(args).filter(|_| args.inline.is_some()));
     let mut options = given_options(json!({
         "fail_closed": args.fail_closed.given(),
         "fail_open": args.fail_open.given(),
@@ -39,7 +40,9 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
         "keep_addresses": args.keep_addresses.given().or(is_server.then_some(true)),
         "advertise_interfaces": args.host_to_host,
         "inline_interfaces": args.inline,
-        "public_address": public_addresses(args).find(IpAddr::is_ipv4).filter(|_| args.inline.is_some()),
+        "carry_near": args.carry_near.given(),
+        "public_address": public.first(),
+        "public_addresses": (public.len() > 1).then(|| Vec::from_iter(public.iter().copied().map(ipnet::IpNet::from))),
     }));
     if args.advertise.is_empty() && accept_routes.is_none() && options == json!({}) {
         return Ok(Applied::default());
@@ -70,6 +73,11 @@ pub(super) fn check_flags(args: &UpArgs) -> Result<(), CliError> {
     if args.managed.given().is_some() && args.inline.is_none() {
         return Err(CliError::usage("--managed needs --inline, because administrators manage every other host anyway"));
     }
+    if args.carry_near.given().is_some() && args.inline.is_none() {
+        return Err(CliError::usage(
+            "--carry-near needs --inline, because a route carries its traffic at any distance",
+        ));
+    }
     if args.inline.is_some() && args.fail_closed.given() == Some(true) {
         let text =
             "--inline excludes --fail-closed, because inline traffic travels in clear whenever Arctic cannot carry it";
@@ -85,7 +93,7 @@ pub(super) fn explain(session: &CliSession, args: &UpArgs) {
     let Some((_, interfaces)) = args.server_flag() else { return };
     session.log.hint(if args.inline.is_some() { ABOUT_INLINE } else { ABOUT_TUNNEL });
     for public in
-        public_addresses(args).filter(|public| public.is_ipv4() && (args.inline.is_some() || interfaces.is_empty()))
+        public_addresses(args).filter(|public| public.is_ipv4() && args.inline.is_none() && interfaces.is_empty())
     {
         session.log.warn(&format!(
             "all traffic for {public} now goes to this host; --public-address is wrong for an address with other machines or \

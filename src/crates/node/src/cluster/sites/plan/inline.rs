@@ -6,48 +6,91 @@ use arctic_core::{
         Family, INLINE_ADDRESSES_MAX, InlineAddress, InlineSettings, PeerId, Service, ServiceBody, SiteOptions,
         UnixTime,
     },
-    routing::{is_private, is_routable_host},
+    routing::{is_private, is_routable_host, is_single_address},
 };
-use arctic_host::kernel::UplinkFacts;
+use arctic_host::kernel::{LOOPBACK, UplinkFacts};
 use arctic_store::InlineOffers;
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-/// Returns the addresses that a server with these settings and interfaces offers.
-pub fn addresses_for(settings: &InlineSettings, links: &[UplinkFacts]) -> Vec<InlineAddress> {
-    let is_chosen = |facts: &&UplinkFacts| match &settings.interfaces[..] {
-        [] => !facts.default_routes.is_empty(),
-        names => names.contains(&facts.link.name),
-    };
-    let mut addresses = vec![];
-    let mut behind_nat = vec![];
-    for facts in links.iter().filter(|facts| facts.link.up).filter(is_chosen) {
-        for local in facts.link.set_addresses().map(|network| network.addr()).filter(|ip| is_routable_host(*ip)) {
-            addresses.push(InlineAddress { offered: local, local, interface: facts.link.name.clone() });
-            behind_nat.extend(
-                Some(local).filter(|ip| ip.is_ipv4() && is_private(*ip) && facts.default_routes.contains(&Family::V4)),
-            );
-        }
-    }
+/// Returns the addresses that a server with these settings and interfaces offers. `pairings` has the private address at which a
+/// public one has been seen to arrive.
+pub fn addresses_for(
+    settings: &InlineSettings,
+    links: &[UplinkFacts],
+    pairings: &BTreeMap<IpAddr, IpAddr>,
+) -> Vec<InlineAddress> {
+    let mut found = own_addresses(settings, links);
+    pair(&mut found, settings, pairings);
 
-    // The provider maps the address that the host had first, so another one that is added later must not take its place.
-    let mapped =
-        settings.addresses.iter().find(|address| address.offered != address.local).map(|address| address.local);
-    let mapped = mapped.filter(|local| behind_nat.contains(local)).or(behind_nat.first().copied());
-    let is_on_interface = |public: &IpAddr| addresses.iter().any(|address| address.local == *public);
-    if let Some(public) = settings.public_address.filter(|public| !is_on_interface(public))
-        && let Some(address) = addresses.iter_mut().find(|address| Some(address.local) == mapped)
-    {
-        address.offered = public;
-    }
-
-    // If there are too many, those that are offered already stay.
-    let was_offered = |address: &InlineAddress| settings.addresses.contains(address);
-    addresses.sort_by_key(|address| (!was_offered(address), address.offered));
+    // If there are too many, the aliases go first, and of those the ones that are not offered yet.
+    let offered = BTreeSet::from_iter(settings.offered());
+    found.sort_by_key(|own| (own.is_alias, !offered.contains(&own.address.offered), own.address.offered));
     let mut seen = BTreeSet::new();
-    addresses.retain(|address| seen.insert(address.offered));
-    addresses.truncate(INLINE_ADDRESSES_MAX);
+    let distinct = found.into_iter().map(|own| own.address).filter(|address| seen.insert(address.offered));
+
+    let mut addresses = Vec::from_iter(distinct.take(INLINE_ADDRESSES_MAX));
     addresses.sort_by_key(|address| address.offered);
     addresses
+}
+
+/// Returns how many addresses a server has beyond those that it can offer.
+pub(in crate::cluster::sites) fn left_out(settings: &InlineSettings, links: &[UplinkFacts]) -> usize {
+    own_addresses(settings, links).len().saturating_sub(INLINE_ADDRESSES_MAX)
+}
+
+struct OwnAddress {
+    address: InlineAddress,
+    /// Whether it has no network of its own, unlike the main address of most servers.
+    is_alias: bool,
+    may_be_behind_nat: bool,
+}
+
+/// Returns the addresses of the inline interfaces. Those on loopback count for the first of them that can reach their family.
+fn own_addresses(settings: &InlineSettings, links: &[UplinkFacts]) -> Vec<OwnAddress> {
+    let names = Vec::from_iter(settings.interfaces.iter().filter(|name| *name != LOOPBACK));
+    let is_chosen = |facts: &&UplinkFacts| match names.is_empty() {
+        true => !facts.default_routes.is_empty(),
+        false => names.contains(&&facts.link.name),
+    };
+    let chosen = Vec::from_iter(links.iter().filter(|facts| facts.link.up).filter(is_chosen));
+    let has_loopback = names.is_empty() || names.len() < settings.interfaces.len();
+    let loopback = links.iter().find(|facts| facts.link.name == LOOPBACK && has_loopback);
+
+    let mut found = vec![];
+    for facts in chosen.iter().copied().chain(loopback) {
+        for network in facts.link.set_addresses().filter(|network| is_routable_host(network.addr())) {
+            let (local, is_on_loopback) = (network.addr(), facts.link.name == LOOPBACK);
+            let is_routed = |facts: &UplinkFacts| facts.default_routes.contains(&Family::of(local));
+            let uplink =
+                if is_on_loopback { chosen.iter().copied().find(|facts| is_routed(facts)) } else { Some(facts) };
+            found.extend(uplink.map(|uplink| OwnAddress {
+                address: InlineAddress { offered: local, local, interface: uplink.link.name.clone() },
+                is_alias: is_single_address(network),
+                may_be_behind_nat: is_private(local) && is_routed(facts),
+            }));
+        }
+    }
+    found
+}
+
+/// Gives each public address a private one. That is a guess until a peer's challenge has shown where the address leads.
+fn pair(found: &mut [OwnAddress], settings: &InlineSettings, pairings: &BTreeMap<IpAddr, IpAddr>) {
+    let is_on_interface = |public: &IpAddr| found.iter().any(|own| own.address.local == *public);
+    let mut unpaired = Vec::from_iter(settings.public_addresses().filter(|public| !is_on_interface(public)));
+
+    let was_seen = |public, local| pairings.get(&public) == Some(&local);
+    let was_paired = |public, local| settings.addresses.iter().any(|own| (own.offered, own.local) == (public, local));
+    let has_family = |public: IpAddr, local: IpAddr| public.is_ipv4() == local.is_ipv4();
+    for fits in [&was_seen as &dyn Fn(IpAddr, IpAddr) -> bool, &was_paired, &has_family] {
+        unpaired.retain(|&public| {
+            let mut free =
+                found.iter_mut().filter(|own| own.may_be_behind_nat && own.address.offered == own.address.local);
+            free.find(|own| fits(public, own.address.local)).map(|own| own.address.offered = public).is_none()
+        });
+    }
 }
 
 /// What a host needs to keep one service without routes to each inline peer.
@@ -96,7 +139,7 @@ mod tests {
     }
 
     fn follow(settings: &mut InlineSettings, links: &[UplinkFacts]) -> Vec<String> {
-        settings.addresses = addresses_for(settings, links);
+        settings.addresses = addresses_for(settings, links, &BTreeMap::new());
         settings.addresses.iter().map(|own| format!("{} is {} on {}", own.offered, own.local, own.interface)).collect()
     }
 
@@ -109,6 +152,40 @@ mod tests {
         let mut named =
             InlineSettings { interfaces: vec!["wg0".to_owned()], public_address, ..InlineSettings::default() };
         assert_eq!(follow(&mut named, &links), ["100.64.0.1 is 100.64.0.1 on wg0"]);
+    }
+
+    // accepts: 127-4
+    #[test]
+    fn an_address_on_loopback_counts_for_the_uplink() {
+        let links = [link("lo", false, &["127.0.0.1/8", "203.0.113.10/32"]), link("wan0", true, &["10.255.0.1/31"])];
+        let both = ["10.255.0.1 is 10.255.0.1 on wan0", "203.0.113.10 is 203.0.113.10 on wan0"];
+        assert_eq!(follow(&mut InlineSettings::default(), &links), both);
+    }
+
+    // accepts: 127-4
+    #[test]
+    fn the_main_address_is_offered_beside_any_number_of_aliases() {
+        let aliases = Vec::from_iter((0..600).map(|n| format!("198.18.{}.{}/32", n / 200, 1 + n % 200)));
+        let all = Vec::from_iter(aliases.iter().map(String::as_str).chain(["203.0.113.10/24"]));
+        let (mut settings, links) = (InlineSettings::default(), [link("wan0", true, &all)]);
+
+        assert_eq!(follow(&mut settings, &links).last().unwrap(), "203.0.113.10 is 203.0.113.10 on wan0");
+        assert_eq!(settings.addresses.len() + left_out(&settings, &links), all.len());
+    }
+
+    // accepts: 127-4
+    #[test]
+    fn a_challenge_corrects_the_pairing_of_public_addresses() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let (mut settings, links) = (InlineSettings::default(), [link("eth0", true, &["10.0.0.4/24", "10.0.0.5/24"])]);
+        settings.set_public_addresses(&[ip("203.0.113.5"), ip("203.0.113.4")]);
+        assert_eq!(follow(&mut settings, &links)[1], "203.0.113.5 is 10.0.0.4 on eth0");
+
+        settings.addresses = addresses_for(&settings, &links, &[(ip("203.0.113.5"), ip("10.0.0.5"))].into());
+        assert_eq!(
+            follow(&mut settings, &links),
+            ["203.0.113.4 is 10.0.0.4 on eth0", "203.0.113.5 is 10.0.0.5 on eth0"]
+        );
     }
 
     #[test]

@@ -30,6 +30,7 @@ mod inline;
 mod tests;
 
 pub use inline::addresses_for as inline_addresses_for;
+pub(super) use inline::left_out;
 
 /// What the kernel contributes to a plan.
 #[derive(Default)]
@@ -49,6 +50,8 @@ pub(super) struct Host {
     pub proven: BTreeMap<PeerId, Option<IpAddr>>,
     /// The interfaces with their default routes. They are read only on an inline server.
     pub links: Option<Vec<UplinkFacts>>,
+    /// See [`arctic_host::inline::InlineStatus::pairings`].
+    pub pairings: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// What a plan writes besides services.
@@ -187,7 +190,7 @@ impl Stored<'_> {
         record.addresses.clone_from(&host.shared);
         record.routed_addresses.clone_from(&host.routed);
         if let Some((settings, links)) = record.inline.as_mut().zip(host.links.as_ref()) {
-            settings.addresses = inline::addresses_for(settings, links);
+            settings.addresses = inline::addresses_for(settings, links, &host.pairings);
         }
         let mut site = networks.survey(&old.site.used);
 

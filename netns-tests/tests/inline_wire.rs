@@ -1,0 +1,138 @@
+//! Tests on the kernel that inline servers carry only what the wire would pass, and only where that helps (sites.md §4).
+
+use crate::inline::{
+    assert_echoes, block, connect, host, inline_pair, sites, start_echo, wait_for_output, wait_until_routed,
+};
+use crate::two_servers::{IPV4, IPV6, NAMES, wait_until_each_sees_the_other};
+use netns_tests::deadline::{DEADLINE, eventually};
+use netns_tests::house::{Mirror, PORT, sources, wait_for_source};
+use netns_tests::lab::Host;
+use netns_tests::recipe::Way;
+use netns_tests::world::PRODUCT;
+
+fn nft(host: &Host, commands: &str) {
+    host.sh(&format!("nft '{commands}'")).unwrap();
+}
+
+/// Makes the Internet count the matching packets.
+fn count_on_wire(way: &Way, matching: &str) {
+    let chain = format!("type filter hook forward priority -10; {matching} counter");
+    nft(way.internet(), &format!("table inet seen {{ chain forward {{ {chain}; }}; }}"));
+}
+
+fn counted(host: &Host) -> u64 {
+    let listed = host.sh("nft list table inet seen").unwrap();
+    listed.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap()
+}
+
+// accepts: 127-1
+#[test]
+fn a_port_that_the_provider_closes_stays_closed_and_one_that_it_opens_is_carried() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let [london, tokyo] = NAMES.map(|name| host(&way, name));
+    let _mirrors = [IPV4[1], IPV6[1]].map(|address| Mirror::start(&tokyo, address).unwrap());
+
+    let rules = format!("ct state established accept; meta l4proto {{ tcp, udp }} th dport {PORT} drop");
+    nft(
+        way.internet(),
+        &format!("table inet group {{ chain forward {{ type filter hook forward priority 0; {rules}; }}; }}"),
+    );
+    for address in [IPV4[1], IPV6[1]] {
+        assert!(sources(&london, address).iter().all(Result::is_err), "{address} is reached");
+    }
+    wait_for_output(&way, "london", &["status"], "because its probe has not reached tokyo");
+
+    nft(way.internet(), "delete table inet group");
+    block(&way, &format!("th dport {PORT}"));
+    wait_for_source(&london, IPV4[1], IPV4[0]);
+    wait_for_source(&london, IPV6[1], IPV6[0]);
+}
+
+// accepts: 127-1
+#[test]
+fn a_carried_packet_has_the_hop_limit_that_the_wire_would_have_left() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    count_on_wire(&way, "meta l4proto { icmp, ipv6-icmp } meta length > 100");
+    for address in [IPV4[1], IPV6[1]] {
+        let said =
+            host(&way, "london").sh(&format!("ping -c 2 -i 0.2 -s 200 -W {} {address}", DEADLINE.as_secs())).unwrap();
+        assert!(said.contains("icmp_seq=2 ttl=63 "), "{said}");
+    }
+    assert_eq!(counted(way.internet()), 0);
+}
+
+// accepts: 127-2
+#[test]
+fn near_servers_use_the_wire_without_a_warning_and_no_open_connection_ends_by_the_change() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
+    // The wire passes the connection of IPv4 in mid-stream, but not that of IPv6.
+    block(&way, "meta nfproto ipv6 th dport 7000");
+    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
+
+    NAMES.iter().for_each(|name| _ = way.shell(name).ok(&["sites", "update", "--no-carry-near"]).unwrap());
+    eventually("both are near", DEADLINE, || {
+        NAMES.iter().all(|name| sites(&way, name).matches(" is near").count() == 2)
+    });
+    count_on_wire(&way, "meta nfproto ipv4 tcp dport 7000 meta length > 100");
+    eventually("the connection of IPv4 is on the wire", DEADLINE, || {
+        streams.iter().for_each(assert_echoes);
+        counted(way.internet()) > 0
+    });
+    way.check_health().unwrap();
+
+    way.shell("tokyo").ok(&["sites", "update", "--carry-near"]).unwrap();
+    wait_until_routed(&way);
+    streams.iter().for_each(assert_echoes);
+}
+
+// accepts: 127-5
+#[test]
+fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_port_on_the_wire() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let (to_tokyo, ports) = (format!("{}/32", IPV4[1]), format!("tcp/{PORT},udp/{PORT}"));
+    let add = |flags: &[&str]| {
+        way.shell("london").ok(&[&["routes", "add", &to_tokyo, "--via", "tokyo", "--wait"], flags].concat())
+    };
+    add(&["--class", "background"]).unwrap();
+    add(&["--ports", &ports, "--direct"]).unwrap();
+
+    count_on_wire(&way, &format!("udp dport {PORT} udp length > 8"));
+    block(&way, "th dport 7000");
+    let _echo = start_echo(&way, IPV4[1]);
+    connect(&way, IPV4[1]);
+    wait_until_each_sees_the_other(&way, IPV4);
+    assert!(counted(way.internet()) > 0);
+
+    for server in NAMES.map(|name| host(&way, name)) {
+        assert_eq!(server.sh("cat /proc/sys/net/ipv4/ip_forward").unwrap().trim(), "0");
+        assert!(!server.kernel_state().unwrap().contains("svc_"));
+    }
+}
+
+// accepts: 127-6
+#[test]
+fn carried_packets_skip_an_ingress_shaper_and_nothing_of_that_stays() {
+    require!(PRODUCT);
+    let mut way = inline_pair();
+    let tokyo = host(&way, "tokyo");
+    let shaper =
+        "protocol ip u32 match ip dport 7000 0xffff match ip protocol 6 0xff action mirred egress redirect dev ifb0";
+    tokyo.sh(&format!("ip link add ifb0 up type ifb && tc filter add dev wan0 ingress {shaper}")).unwrap();
+    let filters = || tokyo.sh("tc filter show dev wan0 ingress").unwrap();
+    eventually("Arctic's filter comes first", DEADLINE, || filters().contains(" bpf "));
+
+    let _echo = start_echo(&way, IPV4[1]);
+    let stream = connect(&way, IPV4[1]);
+    let shaped = || tokyo.sh("ip -statistics link show ifb0 | sed -n 4p").unwrap();
+    let before = shaped();
+    assert_echoes(&stream);
+    assert_eq!(shaped(), before);
+
+    way.agent("tokyo").process().stop(DEADLINE).unwrap();
+    assert!(!filters().contains(" bpf ") && filters().contains("mirred"), "{}", filters());
+}

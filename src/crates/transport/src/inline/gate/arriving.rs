@@ -1,0 +1,143 @@
+//! The receiver's side of the gate. It trusts the peer's agent in nothing that would open a flow.
+
+use super::{Effect, Entry, Gate, Kept, PROOF_LASTS, REPLIES_FOR, Tcp, Way, is_within};
+use crate::inline::probe::{Kind, Subject};
+use arctic_core::{
+    model::Mono,
+    wire::{
+        inline::{Flow, Verdict},
+        ip::TCP,
+    },
+};
+use std::time::Duration;
+
+/// How long the probe of a SYN lets the same SYN pass.
+const OPENING_PROOF_LASTS: Duration = Duration::from_secs(10);
+/// The sender hears after this time that its datagrams have no proof, which a new process of this host lacks.
+const UNKNOWN_AFTER: Duration = Duration::from_millis(50);
+/// It hears that again at this interval, in case the message is lost.
+const UNKNOWN_INTERVAL: Duration = Duration::from_millis(250);
+const WAITING_MAX: Duration = Duration::from_secs(4);
+
+pub(super) struct Waiting {
+    pub packets: Kept,
+    since: Mono,
+    /// The hop limit with which the first packet has left its sender.
+    hop_limit: u8,
+    tells_at: Mono,
+}
+
+impl Entry {
+    fn is_proven(&self, now: Mono, flow: Flow) -> bool {
+        let lasts = if flow.protocol == TCP { OPENING_PROOF_LASTS } else { PROOF_LASTS };
+        is_within(self.proof.map(|(at, _)| at), now, lasts)
+    }
+}
+
+impl Gate {
+    /// Returns whether a packet of the session may be delivered now. If it only lacks its probe so far, `datagram` is kept.
+    ///
+    /// Only a SYN can open a connection, so the other segments need no entry, which a new process would lack.
+    pub fn handle_arriving(&mut self, now: Mono, subject: Subject, hop_limit: u8, datagram: &[u8]) -> bool {
+        let (flow, kind) = match subject {
+            Subject::Own(flow, kind) => (flow, kind),
+            Subject::Error(_) | Subject::LaterFragment => return true,
+            Subject::Unfit => return false,
+        };
+        let needs_proof = matches!(kind, Kind::Opening(_) | Kind::Datagram);
+        let unseen = if matches!(kind, Kind::Opening(_)) { Way::Wire } else { Way::Session };
+        let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return !needs_proof };
+
+        if !needs_proof {
+            Self::end_test(entry, &mut self.kept_bytes);
+            if let Kind::Segment(flags) = kind {
+                entry.tcp.follow(flags, false);
+            }
+            return true;
+        }
+        if kind == Kind::Datagram
+            && entry.is_own
+            && entry.way == Way::Session
+            && is_within(entry.sent_at, now, REPLIES_FOR)
+        {
+            return true;
+        }
+        if entry.is_proven(now, flow) {
+            self.admit(now, flow, hop_limit);
+            return true;
+        }
+
+        let waiting = entry.waiting.get_or_insert_with(|| {
+            self.timers.insert((now + UNKNOWN_AFTER, flow));
+            Box::new(Waiting { packets: Kept::default(), since: now, hop_limit, tells_at: now + UNKNOWN_AFTER })
+        });
+        waiting.packets.push(datagram, &mut self.kept_bytes);
+        false
+    }
+
+    /// Notes that a proven flow's packet is delivered. The first one after its probe shows how many routers lie on the way.
+    fn admit(&mut self, now: Mono, flow: Flow, hop_limit: u8) {
+        let Some(entry) = self.flows.get_mut(&flow) else { return };
+        let is_first = entry.proof.is_some_and(|(at, _)| entry.received_at.is_none_or(|last| last < at));
+        entry.received_at = Some(now);
+        if !entry.is_own || flow.protocol == TCP {
+            entry.way = Way::Session;
+        }
+        if flow.protocol == TCP {
+            entry.tcp = Tcp { opening: entry.tcp.opening, ..Tcp::default() };
+        }
+
+        let Some(routers) = entry.proof.filter(|_| is_first).map(|(_, left)| hop_limit.saturating_sub(left)) else {
+            return;
+        };
+        if self.routers.insert(flow.remote.ip(), routers) != Some(routers) {
+            self.effects
+                .extend([Effect::Routers(flow.remote.ip(), routers), Effect::Tell(flow, Verdict::Passed { routers })]);
+        }
+    }
+
+    /// Handles a probe that has arrived by the wire.
+    pub fn handle_probe(&mut self, now: Mono, subject: Subject, hop_limit: u8) {
+        let Subject::Own(flow, kind) = subject else { return };
+        if matches!(kind, Kind::Answering | Kind::Segment(_)) {
+            if let Some(entry) = self.flows.get_mut(&flow) {
+                entry.tcp.has_passed[0] = true;
+                Self::move_if_shown(entry, flow, &mut self.effects);
+            }
+            return self.effects.push(Effect::Tell(flow, Verdict::PassedInMidStream));
+        }
+
+        let unseen = if flow.protocol == TCP { Way::Wire } else { Way::Session };
+        let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return };
+        entry.proof = Some((now, hop_limit));
+        if let Some(waiting) = entry.waiting.take() {
+            self.admit(now, flow, waiting.hop_limit);
+            let packets = waiting.packets.take(&mut self.kept_bytes);
+            self.effects.extend(packets.into_iter().map(|datagram| Effect::Deliver(flow, datagram)));
+        }
+        // The response to a SYN says enough.
+        if flow.protocol != TCP {
+            self.give_verdict(now, flow);
+        }
+    }
+
+    pub(super) fn give_verdict(&mut self, now: Mono, flow: Flow) {
+        // An older proof belongs to an earlier test.
+        let proof = self.flows.get(&flow).and_then(|entry| entry.proof);
+        let has_passed = is_within(proof.map(|(at, _)| at), now, OPENING_PROOF_LASTS);
+        let routers = self.routers.get(&flow.remote.ip()).copied().unwrap_or(0);
+        self.effects.push(Effect::Tell(flow, if has_passed { Verdict::Passed { routers } } else { Verdict::Missing }));
+    }
+
+    pub(super) fn continue_waiting(&mut self, now: Mono, flow: Flow) {
+        let Some(entry) = self.flows.get_mut(&flow) else { return };
+        if let Some(overdue) = entry.waiting.take_if(|waiting| now >= waiting.since + WAITING_MAX) {
+            overdue.packets.take(&mut self.kept_bytes);
+        }
+
+        let Some(waiting) = entry.waiting.as_mut().filter(|waiting| now >= waiting.tells_at) else { return };
+        waiting.tells_at = now + UNKNOWN_INTERVAL;
+        self.timers.insert((waiting.tells_at, flow));
+        self.effects.extend((flow.protocol != TCP).then_some(Effect::Tell(flow, Verdict::Unknown)));
+    }
+}

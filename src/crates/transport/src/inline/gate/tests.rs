@@ -1,0 +1,298 @@
+use super::*;
+use crate::{
+    inline::probe::{Subject, hop_limit_of},
+    iptun::packet::Header,
+};
+use etherparse::PacketBuilder;
+use std::collections::VecDeque;
+
+const CLIENT: usize = 0;
+const SERVER: usize = 1;
+const ADDRESSES: [[u8; 4]; 2] = [[192, 0, 2, 1], [203, 0, 113, 2]];
+const PORTS: [u16; 2] = [40_000, 7000];
+const DELAY: Duration = Duration::from_millis(50);
+const SECOND: Duration = Duration::from_secs(1);
+const ROUTERS: u8 = 7;
+
+enum Message {
+    Probe(Vec<u8>),
+    Packet(Vec<u8>),
+    Verdict(Flow, Verdict),
+}
+
+/// Two gates, the session between them, and a wire that passes a side's probes or not.
+struct Pair {
+    gates: [Gate; 2],
+    now: Mono,
+    standing: Standing,
+    passes: [bool; 2],
+    lost_probes: usize,
+    in_flight: VecDeque<(Mono, usize, Message)>,
+    delivered: [usize; 2],
+    released: [usize; 2],
+    probes: usize,
+    others: Vec<Effect>,
+}
+
+fn builder(from: usize) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
+    PacketBuilder::ipv4(ADDRESSES[from], ADDRESSES[1 - from], 64)
+}
+
+fn datagram(from: usize) -> Vec<u8> {
+    let mut out = vec![];
+    builder(from).udp(PORTS[from], PORTS[1 - from]).write(&mut out, b"payload").unwrap();
+    out
+}
+
+fn segment(from: usize, has_syn: bool, has_ack: bool) -> Vec<u8> {
+    let mut tcp = builder(from).tcp(PORTS[from], PORTS[1 - from], 1000, 1000);
+    tcp = if has_syn { tcp.syn() } else { tcp };
+    tcp = if has_ack { tcp.ack(1) } else { tcp };
+    let mut out = vec![];
+    tcp.write(&mut out, &[]).unwrap();
+    out
+}
+
+impl Pair {
+    fn new(passes: [bool; 2]) -> Self {
+        Self {
+            gates: Default::default(),
+            now: Mono::default(),
+            standing: Standing::Carried,
+            passes,
+            lost_probes: 0,
+            in_flight: VecDeque::new(),
+            delivered: [0; 2],
+            released: [0; 2],
+            probes: 0,
+            others: vec![],
+        }
+    }
+
+    fn connected(passes: [bool; 2]) -> Self {
+        let mut pair = Self::new([true; 2]);
+        for (from, has_syn, has_ack) in [(CLIENT, true, false), (SERVER, true, true), (CLIENT, false, true)] {
+            assert_eq!(pair.send(from, &segment(from, has_syn, has_ack)), Way::Session);
+            pair.run(DELAY);
+        }
+        Self { passes, ..pair }
+    }
+
+    fn send(&mut self, from: usize, packet: &[u8]) -> Way {
+        let header = Header::parse(packet).unwrap();
+        let outlook = Outlook { standing: self.standing, adopts: false, round_trip: 2 * DELAY };
+        let captured = Captured { frame: packet, packet, header: &header };
+        let way = self.gates[from].handle_leaving(self.now, Subject::of(packet, &header, true), captured, outlook);
+
+        self.apply(from);
+        match way {
+            Way::Session => self.inject(from, packet),
+            Way::Wire => self.released[from] += 1,
+        }
+        way
+    }
+
+    /// Sends a packet through the session without asking the sender's gate, as a changed agent would.
+    fn inject(&mut self, from: usize, packet: &[u8]) {
+        self.in_flight.push_back((self.now + DELAY, 1 - from, Message::Packet(packet.to_vec())));
+    }
+
+    fn apply(&mut self, at: usize) {
+        for effect in std::mem::take(&mut self.gates[at].effects) {
+            let mut send = |message| self.in_flight.push_back((self.now + DELAY, 1 - at, message));
+            match effect {
+                Effect::Probe(probe) => {
+                    self.probes += 1;
+                    if self.passes[at] && self.probes > self.lost_probes {
+                        send(Message::Probe(probe));
+                    }
+                }
+                Effect::Tell(Flow { protocol, local, remote }, verdict) => {
+                    send(Message::Verdict(Flow { protocol, local: remote, remote: local }, verdict))
+                }
+                Effect::Release(_) => self.released[at] += 1,
+                Effect::Deliver(..) => self.delivered[at] += 1,
+                other => self.others.push(other),
+            }
+        }
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now = self.now + Duration::from_millis(10);
+            while let Some((_, to, message)) = self.in_flight.pop_front_if(|(at, ..)| *at <= self.now) {
+                self.receive(to, message);
+            }
+            for at in [CLIENT, SERVER] {
+                self.gates[at].handle_timeout(self.now);
+                self.gates[at].expire(self.now);
+                self.apply(at);
+            }
+        }
+    }
+
+    fn receive(&mut self, at: usize, message: Message) {
+        let read = |packet: &[u8]| {
+            let header = Header::parse(packet).unwrap();
+            (Subject::of(packet, &header, false), hop_limit_of(packet, &header))
+        };
+        let gate = &mut self.gates[at];
+        match message {
+            Message::Probe(probe) => gate.handle_probe(self.now, read(&probe).0, read(&probe).1 - ROUTERS),
+            Message::Packet(packet) => {
+                let (subject, hop_limit) = read(&packet);
+                self.delivered[at] += usize::from(gate.handle_arriving(self.now, subject, hop_limit, &packet));
+            }
+            Message::Verdict(flow, verdict) => gate.handle_verdict(self.now, flow, verdict, 2 * DELAY),
+        }
+    }
+}
+
+// accepts: 127-1
+#[test]
+fn a_flow_that_the_wire_passes_waits_for_nothing_and_its_replies_need_no_probe() {
+    for (first, reply) in
+        [(datagram(CLIENT), datagram(SERVER)), (segment(CLIENT, true, false), segment(SERVER, true, true))]
+    {
+        let mut pair = Pair::new([true, false]);
+        pair.send(CLIENT, &first);
+        pair.run(DELAY);
+        assert_eq!(pair.delivered, [0, 1]);
+
+        pair.send(SERVER, &reply);
+        pair.run(10 * SECOND);
+        assert_eq!((pair.delivered, pair.released, pair.probes), ([1, 1], [0, 0], 1));
+        for address in ADDRESSES {
+            assert!(pair.others.contains(&Effect::Routers(address.into(), ROUTERS)), "{:?}", pair.others);
+        }
+    }
+}
+
+// accepts: 127-1
+#[test]
+fn a_flow_that_the_wire_stops_is_left_to_it_after_a_few_probes() {
+    for first in [datagram(CLIENT), segment(CLIENT, true, false)] {
+        let mut pair = Pair::new([false, true]);
+        pair.send(CLIENT, &first);
+        pair.run(SECOND / 2);
+        assert_eq!(pair.released, [1, 0]);
+
+        assert_eq!(pair.send(CLIENT, &first), Way::Wire);
+        pair.run(10 * SECOND);
+        assert_eq!((pair.delivered, pair.probes), ([0, 0], 6));
+        assert_eq!(pair.gates.map(|gate| gate.kept_bytes), [0, 0]);
+    }
+}
+
+#[test]
+fn lost_probes_send_nothing_in_clear() {
+    for first in [datagram(CLIENT), segment(CLIENT, true, false)] {
+        let mut pair = Pair { lost_probes: 5, ..Pair::new([true; 2]) };
+        pair.send(CLIENT, &first);
+        pair.run(10 * SECOND);
+        assert_eq!((pair.delivered, pair.released), ([0, 1], [0, 0]));
+    }
+}
+
+// accepts: 127-1
+#[test]
+fn a_changed_agent_opens_nothing_without_the_right_probe() {
+    let mut pair = Pair::new([true; 2]);
+    pair.in_flight.push_back((pair.now, SERVER, Message::Probe(segment(CLIENT, false, true))));
+    pair.inject(CLIENT, &segment(CLIENT, true, false));
+    pair.inject(CLIENT, &datagram(CLIENT));
+    pair.run(10 * SECOND);
+    assert_eq!(pair.delivered, [0, 0]);
+}
+
+// accepts: 127-1
+#[test]
+fn a_busy_datagram_flow_follows_the_rules_of_the_wire_within_a_minute() {
+    let mut pair = Pair::new([true; 2]);
+    for passes in [true, false, true] {
+        pair.passes[CLIENT] = passes;
+        for second in 0..90 {
+            let before = pair.delivered[SERVER];
+            pair.send(CLIENT, &datagram(CLIENT));
+            pair.run(SECOND);
+            assert!(second < 60 || (pair.delivered[SERVER] > before) == passes, "{passes} after {second} s");
+        }
+    }
+}
+
+#[test]
+fn a_datagram_flow_outlasts_a_new_process_at_either_end() {
+    let mut pair = Pair::new([true, false]);
+    pair.send(CLIENT, &datagram(CLIENT));
+    pair.run(SECOND);
+
+    pair.gates[SERVER] = Gate::default();
+    pair.send(CLIENT, &datagram(CLIENT));
+    pair.run(SECOND);
+    assert_eq!(pair.delivered, [0, 2]);
+
+    let flow = *pair.gates[CLIENT].flows.keys().next().unwrap();
+    pair.gates[CLIENT] = Gate::default();
+    pair.gates[CLIENT].inherit(pair.now, flow);
+    pair.send(SERVER, &datagram(SERVER));
+    pair.run(SECOND);
+    assert_eq!((pair.delivered, pair.released), ([1, 2], [0, 0]));
+}
+
+// accepts: 127-4
+#[test]
+fn a_connection_stays_on_the_wire_if_another_machine_has_answered_it() {
+    let mut pair = Pair::new([false; 2]);
+    pair.send(CLIENT, &segment(CLIENT, true, false));
+    pair.run(2 * DELAY);
+    assert_eq!(pair.send(CLIENT, &segment(CLIENT, false, true)), Way::Wire);
+    assert_eq!(pair.send(SERVER, &segment(SERVER, true, true)), Way::Wire, "its SYN has not come through the session");
+}
+
+// accepts: 127-2
+#[test]
+fn an_open_connection_moves_to_the_wire_only_if_that_passes_both_directions() {
+    for passes in [[true, true], [true, false], [false, true], [false, false]] {
+        let mut pair = Pair { standing: Standing::Unneeded, ..Pair::connected(passes) };
+        let mut ways = vec![];
+        for _ in 0..100 {
+            ways = [CLIENT, SERVER].map(|from| pair.send(from, &segment(from, false, true))).to_vec();
+            pair.run(SECOND);
+        }
+        assert_eq!(ways, [if passes == [true; 2] { Way::Wire } else { Way::Session }; 2], "{passes:?}");
+        assert!(pair.probes <= 15, "{} probes", pair.probes);
+    }
+}
+
+// accepts: 127-2
+#[test]
+fn both_directions_of_a_connection_take_the_wire_if_one_end_has_chosen_it() {
+    let mut pair = Pair::connected([true; 2]);
+    pair.send(CLIENT, &segment(CLIENT, true, false));
+    pair.run(2 * DELAY);
+
+    // The SYN-ACK has left before the server's table took the address.
+    assert_eq!(pair.send(CLIENT, &segment(CLIENT, false, true)), Way::Wire);
+    pair.run(2 * DELAY);
+    assert_eq!(pair.send(SERVER, &segment(SERVER, false, true)), Way::Wire);
+}
+
+// accepts: 127-2
+#[test]
+fn a_connection_that_the_wire_stops_is_still_carried_after_a_reload() {
+    let mut pair = Pair { standing: Standing::Unneeded, ..Pair::connected([false; 2]) };
+    let flow = *pair.gates[CLIENT].flows.keys().next().unwrap();
+    pair.gates[CLIENT] = Gate::default();
+    pair.gates[CLIENT].inherit(pair.now, flow);
+    assert_eq!(pair.send(CLIENT, &segment(CLIENT, false, true)), Way::Session);
+}
+
+#[test]
+fn segments_that_no_program_answers_are_soon_forgotten() {
+    let mut pair = Pair::new([true; 2]);
+    pair.inject(CLIENT, &segment(CLIENT, false, true));
+    pair.run(SECOND);
+    pair.gates[SERVER].expire(pair.now + UNOPENED_MAX);
+    assert!(pair.gates[SERVER].flows.is_empty());
+}
