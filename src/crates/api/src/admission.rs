@@ -20,7 +20,7 @@ use super::{
         lock_token, missing_scope, not_bootstrapped, wait_of,
     },
     signed::{self, Claim, Signed},
-    token,
+    token::{self, Verified},
 };
 use arctic_api_types::queries::DryRun;
 use arctic_cluster::membership;
@@ -61,7 +61,15 @@ pub(super) async fn serve(
     // The caller and the audit context live outside the future, so they survive a rejection or a timeout.
     let mut caller = Caller::Anonymous;
     let path = parts.uri.path().to_owned();
-    let mut audit_context = Some(audit::AuditContext { source, request_id, path, object_name: None, is_dry_run });
+    let mut audit_context = Some(audit::AuditContext {
+        source,
+        request_id,
+        path,
+        object_name: None,
+        action: None,
+        target: None,
+        is_dry_run,
+    });
     let request = Request {
         api: api.clone(),
         endpoint: endpoint.clone(),
@@ -119,6 +127,9 @@ async fn admit_and_handle(
     audit_context: &mut Option<audit::AuditContext>,
 ) -> ApiResult {
     r.target = proxy::target(&r.headers, r.node().identity().map(|i| i.peer_id))?;
+    if let Some(audit_context) = audit_context {
+        audit_context.target = r.target;
+    }
     r.check_plain_http()?;
     r.check_size()?;
     r.check_proxied()?;
@@ -151,7 +162,7 @@ async fn admit_and_handle(
         r.wait = wait_of(&r.query)?.filter(|_| waits);
     }
     if let Some(audit_context) = audit_context.as_mut().filter(|_| r.endpoint.is_write()) {
-        audit_context.object_name = audit::name_in(r.node(), &audit_context.path);
+        audit_context.read_request(&r);
     }
     match r.target {
         // Proxying needs a credential, which a scraper may lack, so the handler fetches the peer's metrics itself.
@@ -418,9 +429,10 @@ impl Request {
                 "the access token is valid only on the restricted member {id}, which issued it"
             ))),
         };
-        let (client_id, scopes) = token::verify(token.trim(), key_of, &audiences, self.now())?;
+        let Verified { client_id, scopes, token_id } = token::verify(token.trim(), key_of, &audiences, self.now())?;
         check_credential(&self.api, client_id, &scopes)?;
-        Ok(Caller::Client { client_id, scopes })
+        check_token(&self.api, client_id, &token_id)?;
+        Ok(Caller::Client { client_id, scopes, token_id })
     }
 
     fn check_api_access(&self) -> Result<(), Refused> {
@@ -483,6 +495,14 @@ impl Request {
         }
         Err(Refused::new(Code::UnsupportedMediaType, format!("send the request body as `Content-Type: {wanted}`")))
     }
+}
+
+/// Checks that an access token has not been revoked.
+pub(super) fn check_token(api: &Api, client_id: ClientId, token_id: &str) -> Result<(), Refused> {
+    if api.node.store().read(|v| v.revoked_tokens())?.iter().any(|revoked| revoked.is(client_id, token_id)) {
+        return Err(unauthorized("the access token was revoked, because its user has signed out"));
+    }
+    Ok(())
 }
 
 /// Checks that a credential still exists and covers `scopes`. A token or forwarded request therefore stops working when

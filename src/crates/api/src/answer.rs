@@ -27,7 +27,7 @@ pub(super) use arctic_api_types::clip;
 /// The key in an API error's `details` object whose value becomes the `Retry-After` header.
 pub(super) const RETRY_AFTER_S: &str = "retry_after_s";
 /// The `WWW-Authenticate` challenge for a request that fails authentication.
-const CHALLENGE: &str = "Bearer realm=\"arctic\"";
+pub(super) const CHALLENGE: &str = "Bearer realm=\"arctic\"";
 
 pub(super) type ApiResult = Result<ApiAnswer, Refused>;
 

@@ -4,15 +4,17 @@
 use super::{
     Api,
     answer::{ApiAnswer, ApiResult},
+    audit_summary::{pause_action, summary},
     caller::Caller,
     endpoint::Endpoint,
     request::Request,
 };
 use arctic_api_types::{
     queries,
+    requests::{self, SetPause},
     responses::{self, AuditList},
 };
-use arctic_core::model::{Refused, RequestId};
+use arctic_core::model::{PeerId, Refused, RequestId};
 use arctic_node::{AuditEntry, Node};
 use arctic_store::StoreError;
 use std::net::IpAddr;
@@ -28,12 +30,29 @@ pub(super) struct AuditContext {
     /// The name of the object that an API request changes, as it was before the request, because a deleted object has
     /// no name afterwards.
     pub(super) object_name: Option<String>,
+    /// What the request does, if its endpoint alone does not say that.
+    pub(super) action: Option<&'static str>,
+    /// The peer to which the request is proxied.
+    pub(super) target: Option<PeerId>,
     pub(super) is_dry_run: bool,
+}
+
+impl AuditContext {
+    /// Notes what a write request is about to change.
+    pub(super) fn read_request(&mut self, r: &Request) {
+        self.object_name = name_in(r.node(), &self.path);
+        if r.endpoint.id == "setPause"
+            && let Ok(SetPause { paused, service_id }) = requests::parse(&r.body)
+        {
+            self.action = Some(pause_action(paused, service_id.is_some()));
+            self.object_name = service_id.and_then(|id| name_of(r.node(), &id));
+        }
+    }
 }
 
 /// Returns the name of the service, peer or credential whose id appears in the URL path `path`, for the audit log. If
 /// the URL path names a route, the route id is appended.
-pub(super) fn name_in(node: &Node, path: &str) -> Option<String> {
+fn name_in(node: &Node, path: &str) -> Option<String> {
     let name = path.split('/').find_map(|word| name_of(node, word))?;
     let route = path.split_once("/routes/").map(|(_, route)| format!(" route {route}"));
     Some(name + &route.unwrap_or_default())
@@ -83,17 +102,25 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, 
         }
         _ => None,
     };
+    let served_by = audit_context.target.or(api.node.peer_id());
     api.node.audit().record(AuditEntry {
         time: api.node.env().clock.unix(),
         actor: caller.to_string(),
         actor_name: name_of_caller(&api.node, caller),
         source: source.unwrap_or(audit_context.source).to_string(),
         verb: endpoint.id.to_owned(),
+        action: audit_context.action.map(str::to_owned),
+        peer_name: served_by.map(|peer| peer_name(&api.node, peer)),
         object_name: name_in(&api.node, &object).or(audit_context.object_name),
         object,
         result,
         request_id: audit_context.request_id,
     });
+}
+
+fn peer_name(node: &Node, peer: PeerId) -> String {
+    let id = peer.to_string();
+    name_of(node, &id).unwrap_or(id)
 }
 
 /// Shortens a request path and removes its control characters before it is stored in the audit log.
@@ -105,11 +132,12 @@ fn clip_path(path: &str) -> String {
 pub(super) async fn list(r: Request) -> ApiResult {
     let limit = r.query.read::<queries::Audit>()?.limit.unwrap_or(SHOWN_DEFAULT);
     let kept = r.node().audit().history().after(0);
-    let entries = kept.iter().rev().take(limit).map(|kept| shown(&kept.entry)).collect();
+    let own = peer_name(r.node(), r.identity()?.peer_id);
+    let entries = kept.iter().rev().take(limit).map(|kept| shown(&kept.entry, &own)).collect();
     ApiAnswer::ok(&AuditList { entries })
 }
 
-fn shown(entry: &AuditEntry) -> responses::AuditEntry {
+fn shown(entry: &AuditEntry, own: &str) -> responses::AuditEntry {
     responses::AuditEntry {
         time: entry.time.to_string(),
         actor: entry.actor.clone(),
@@ -120,5 +148,6 @@ fn shown(entry: &AuditEntry) -> responses::AuditEntry {
         object_name: entry.object_name.clone(),
         result: entry.result.clone(),
         request_id: entry.request_id.to_string(),
+        summary: summary(entry, own),
     }
 }

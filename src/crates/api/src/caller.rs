@@ -12,6 +12,8 @@ pub(super) enum Caller {
     Client {
         client_id: ClientId,
         scopes: ScopeSet,
+        /// The `jti` claim of the access token.
+        token_id: String,
     },
     /// An operator who presented this host's recovery token.
     Recovery,
@@ -39,7 +41,7 @@ impl Caller {
     /// unless the client sent it directly to this agent with an access token, so a request is passed on at most once.
     pub(super) fn on_behalf(&self, proxied: bool) -> Result<OnBehalf, Refused> {
         match self {
-            Self::Client { client_id, scopes } => {
+            Self::Client { client_id, scopes, .. } => {
                 Ok(OnBehalf { client_id: *client_id, scopes: scopes.clone(), proxied })
             }
             Self::Recovery => Err(Refused::new(

@@ -211,11 +211,12 @@ impl Endpoint {
         self.is_for_operators() && self.method != Method::GET && !self.is_read_only
     }
     /// Returns whether a request changes the host that serves it. Measurements and the cluster lock do not, and every
-    /// administrator must be able to withdraw a secret that the whole cluster accepts.
+    /// administrator must be able to withdraw a secret that the whole cluster accepts, as must a client its own token.
     pub(super) fn changes_host(&self) -> bool {
         let is_passing =
             self.method == Method::POST && !self.is_cluster_wide || self.access == Access::WriterOrForwarded;
-        let withdraws_secret = self.access == Access::ScopedOrForwarded(Scope::CredentialsWrite);
+        let withdraws_secret =
+            matches!(self.access, Access::ScopedOrForwarded(Scope::CredentialsWrite) | Access::Client);
         self.is_write() && !withdraws_secret && !(self.group == EndpointGroup::Read && is_passing)
     }
 }

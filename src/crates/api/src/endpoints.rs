@@ -14,7 +14,7 @@ use super::{
         bootstrap, capture, cluster, confirm, connectivity, credentials, events, explain, flows, gossip, health, hosts,
         invitations, license, lock, logs, metrics, notifications, oauth, pause,
         peers::{self, approval},
-        perf, policy, replace, route_check, routes, services, sites, test_connection, ui, uplinks, usage,
+        perf, policy, replace, route_check, routes, services, sites, test_connection, tokens, ui, uplinks, usage,
     },
     openapi,
     rate::RateClass,
@@ -182,6 +182,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 getToken "Exchange client credentials for an access token (RFC 6749 §4.4)." [200 Json(of::<Token>)]
                 rate: Some(RateClass::Token), request: Some(of::<TokenForm>), body_max_bytes: JOINING_BODY_MAX_BYTES,
                 codes: &[ApiAccessInternal], failover: Always;
+            // The group `License` lets a user sign out despite the cluster lock or the license's state.
+            DELETE "/v1/oauth/tokens/{id}", License, Client, tokens::revoke;
+                revokeToken "Revoke an access token of the caller's credential by its jti claim, on every healthy peer."
+                [200 Json(of::<Deleted>)] query: dry, codes: &[Code::RateLimited], failover: Always;
             GET "/.well-known/openid-configuration", Published, Public, oauth::configuration;
                 getOpenidConfiguration "Get the OpenID discovery document, which locates the token endpoint and the signing keys."
                 [200 Json(of::<OpenidConfiguration>)];

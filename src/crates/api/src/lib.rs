@@ -14,7 +14,7 @@
 //! | `forward`, `proxy` | Requests that are passed to the owner of an object, or to the peer that the operator named. |
 //! | `applied` | `?wait=applied`, which delays a response until both peers have applied a change. |
 //! | `transaction` | A request's write to the store, for real or as a dry run. |
-//! | `audit` | The audit log. |
+//! | `audit`, `audit_summary` | The audit log, and the sentence for each of its entries. |
 //! | `listener` | Server-sent event streams. |
 //! | `openapi` | The OpenAPI document. |
 //! | `ui` | The files of the dashboard. |
@@ -26,6 +26,7 @@ mod admission;
 mod answer;
 mod applied;
 mod audit;
+mod audit_summary;
 mod caller;
 mod endpoint;
 mod endpoints;

@@ -131,7 +131,7 @@ impl<T: Feed> Listener<T> {
         }
     }
 
-    /// Returns whether the client's credential and the license still allow this event or log stream.
+    /// Returns whether the client's token, its credential and the license still allow this event or log stream.
     fn is_allowed(&self) -> bool {
         let licensed =
             self.api.node.entitlement().is_some_and(|entitlement| {
@@ -141,7 +141,9 @@ impl<T: Feed> Listener<T> {
             .caller
             .client_id()
             .is_none_or(|client| admission::check_credential(&self.api, client, &self.caller.scopes()).is_ok());
-        licensed && proven
+        let is_revoked = matches!(&self.caller, Caller::Client { client_id, token_id, .. }
+            if admission::check_token(&self.api, *client_id, token_id).is_err());
+        licensed && proven && !is_revoked
     }
 
     async fn send(&self, text: String) -> bool {

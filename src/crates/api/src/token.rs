@@ -14,6 +14,9 @@ use std::time::Duration;
 pub(super) const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 /// How long an access token is still accepted after it expires, to allow for clock skew.
 const LEEWAY: Duration = Duration::from_secs(30);
+/// The longest time from now for which any agent may still accept a token that exists now.
+pub(super) const ACCEPTED_FOR_MAX: Duration = TOKEN_LIFETIME.saturating_add(CLOCK_WINDOW).saturating_add(LEEWAY);
+const TOKEN_ID_BYTES: usize = 16;
 const TOKEN_MAX_BYTES: usize = 4096;
 const TOKEN_TYPE: &str = "JWT";
 
@@ -26,6 +29,19 @@ struct Claims {
     iat: u64,
     exp: u64,
     jti: String,
+}
+
+/// What a valid access token says.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Verified {
+    pub(super) client_id: ClientId,
+    pub(super) scopes: ScopeSet,
+    pub(super) token_id: String,
+}
+
+/// Returns whether `text` has the form of a token's `jti` claim.
+pub(super) fn is_token_id(text: &str) -> bool {
+    URL_SAFE_NO_PAD.decode(text).is_ok_and(|bytes| bytes.len() == TOKEN_ID_BYTES)
 }
 
 /// Signs an access token for `client_id` that is valid for `TOKEN_LIFETIME`.
@@ -44,7 +60,7 @@ pub(super) fn issue(
         scope: scopes.to_string(),
         iat: now.as_secs(),
         exp: now.plus(TOKEN_LIFETIME).as_secs(),
-        jti: URL_SAFE_NO_PAD.encode(rng.bytes::<16>()),
+        jti: URL_SAFE_NO_PAD.encode(rng.bytes::<TOKEN_ID_BYTES>()),
     };
     let mut header = Header::new(Algorithm::EdDSA);
     header.kid = Some(claims.iss.clone());
@@ -58,8 +74,7 @@ pub(super) fn accepts_issuer(own: Option<PeerId>, issuer: PeerId) -> bool {
     !issuer.is_restricted() || Some(issuer) == own
 }
 
-/// Verifies an access token and returns its client id and scopes. The caller must still check that the credential
-/// exists.
+/// Verifies an access token. The caller must still check that neither it nor its credential has been revoked.
 ///
 /// `key_of` returns the stored key of a trusted peer, and `None` for any other peer. `audiences` are the cluster's id
 /// and its aliases, and the token must have been issued for one of them.
@@ -68,7 +83,7 @@ pub(super) fn verify(
     key_of: impl FnOnce(PeerId) -> Result<Option<PublicKey>, Refused>,
     audiences: &[ClusterId],
     now: UnixTime,
-) -> Result<(ClientId, ScopeSet), Refused> {
+) -> Result<Verified, Refused> {
     if token.len() > TOKEN_MAX_BYTES {
         return Err(forged());
     }
@@ -101,7 +116,11 @@ pub(super) fn verify(
             "the access token expires too far in the future; check that the clocks of the peers agree",
         ));
     }
-    Ok((canonical(&claims.sub).ok_or_else(forged)?, claims.scope.parse().map_err(|_| forged())?))
+    Ok(Verified {
+        client_id: canonical(&claims.sub).ok_or_else(forged)?,
+        scopes: claims.scope.parse().map_err(|_| forged())?,
+        token_id: claims.jti,
+    })
 }
 
 /// Returns the peer that a JWT header names as the signer (`kid`). Returns `None` if the header specifies an algorithm
@@ -258,7 +277,7 @@ pub(super) mod tests {
 
         fn verify(&self, token: &str) -> Result<(ClientId, ScopeSet), Refused> {
             let key_of = |id| Ok((id == self.author.peer_id).then(|| self.author.key.public()));
-            verify(token, key_of, &[self.cluster], self.now)
+            verify(token, key_of, &[self.cluster], self.now).map(|verified| (verified.client_id, verified.scopes))
         }
     }
 

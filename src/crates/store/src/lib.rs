@@ -26,6 +26,7 @@ mod recovered;
 mod service_names;
 mod services;
 mod sites;
+mod tokens;
 mod undo;
 mod webhooks;
 
@@ -40,6 +41,7 @@ pub use log::drop_foreign_log;
 pub use pause::Pause;
 pub use peers::{names_of, with_names};
 pub use service_names::{default_service_name, mint_service_id};
+pub use tokens::RevokedToken;
 pub use undo::Requester;
 pub use webhooks::Webhooks;
 

@@ -241,6 +241,8 @@ pub struct AuditEntry {
     pub object_name: Option<String>,
     pub result: String,
     pub request_id: String,
+    /// Who did what on which host, as a sentence
+    pub summary: String,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]

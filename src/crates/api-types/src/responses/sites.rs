@@ -76,6 +76,10 @@ pub struct Offer {
     pub status: String,
     /// Reason why the connected agent has no route for the offer, or does not use it for all traffic
     pub reason: Option<String>,
+    /// Service with a manual route into the network, if the offer is ignored or declined; absent if there is none
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub manual_service: Option<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]

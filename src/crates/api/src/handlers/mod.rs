@@ -34,6 +34,7 @@ pub(super) mod routes;
 pub(super) mod services;
 pub(super) mod sites;
 pub(super) mod test_connection;
+pub(super) mod tokens;
 pub(super) mod ui;
 pub(super) mod uplinks;
 pub(super) mod usage;

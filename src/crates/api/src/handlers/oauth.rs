@@ -1,7 +1,7 @@
 //! `POST /v1/oauth/token` (RFC 6749 §4.4) and the discovery documents for OAuth and OpenID clients (api.md §2).
 
 use crate::{
-    answer::{ApiAnswer, ApiResult, clip, error_object, invalid, texts, unauthorized},
+    answer::{ApiAnswer, ApiResult, CHALLENGE, clip, error_object, invalid, texts, unauthorized},
     query::Query,
     request::Request,
     token::{self, TOKEN_LIFETIME},
@@ -28,6 +28,8 @@ use subtle::ConstantTimeEq;
 
 /// The header in which a reverse proxy reports the URL scheme (http or https) that the client used.
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+/// The header with which a script in a browser, such as the dashboard, marks its requests.
+const REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with");
 
 /// An error of an OAuth token request, together with its RFC 6749 §5.2 error code.
 #[derive(Debug)]
@@ -51,6 +53,10 @@ pub(crate) async fn token(r: Request) -> ApiResult {
             let status = StatusCode::from_u16(refused.code.http_status()).map_err(Refused::internal)?;
             let answer = ApiAnswer::json(status, &body)?;
             match status {
+                // A browser would answer a Basic challenge with its own prompt, and keep the response from the script.
+                StatusCode::UNAUTHORIZED if r.headers.contains_key(REQUESTED_WITH) => {
+                    answer.with(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE))
+                }
                 StatusCode::UNAUTHORIZED => {
                     answer.with(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"arctic\""))
                 }

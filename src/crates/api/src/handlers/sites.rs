@@ -18,7 +18,7 @@ use arctic_api_types::{
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
     model::{Code, Refused, ServiceBody, SiteOptions, Transport},
-    routing::{Offer, overlap},
+    routing::{Offer, is_default_route, overlap},
     wire::record::{SiteBody, SiteRecord},
 };
 use arctic_store::{PeerRow, StoreError, View};
@@ -29,7 +29,13 @@ pub(crate) async fn list(r: Request) -> ApiResult {
         let grants = membership::grants(v)?;
         v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
     })?;
+    let manual = manual_routes(&r)?;
+    let manual_service =
+        |network| manual.iter().find(|(routed, _)| overlap(*routed, network)).map(|(_, name)| name.clone());
     let offers = r.node().cluster().sites.offers().await?.into_iter().map(|seen| responses::Offer {
+        manual_service: matches!(seen.status.text(), "ignored" | "declined")
+            .then(|| manual_service(seen.offer.network))
+            .flatten(),
         network: seen.offer.network.to_string(),
         peer_id: seen.offer.peer.to_string(),
         peer_name: seen.peer_name,
@@ -38,6 +44,19 @@ pub(crate) async fn list(r: Request) -> ApiResult {
     });
     annotate_sites(&r, &mut sites)?;
     ApiAnswer::ok(&SiteList { sites, offers: offers.collect() })
+}
+
+/// Returns the networks that this host's manual routes lead into Arctic, each with the name of its service. A default route
+/// is left out, because it says nothing about any one offer.
+fn manual_routes(r: &Request) -> Result<Vec<(IpNet, String)>, Refused> {
+    let own = r.identity()?.peer_id;
+    let services = r.node().store().read(|v| v.capturing_services())?;
+    let manual = services.iter().filter(|service| service.body.source_peer_id == own && !service.body.automatic);
+    let routes = manual.flat_map(|service| {
+        let networks = service.body.routes.iter().filter_map(|route| route.dest_cidr);
+        networks.filter(|network| !is_default_route(*network)).map(|network| (network, service.body.name.clone()))
+    });
+    Ok(routes.collect())
 }
 
 pub(crate) async fn update(r: Request) -> ApiResult {

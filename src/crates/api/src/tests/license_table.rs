@@ -87,6 +87,7 @@ const ROWS: &[Row] = &[
     row("GET", "/v1/openapi.json", UntilSuspended, [200; 3]),
     with_body(row("POST", "/v1/bootstrap", UntilReadOnly, [400; 3]), "{}"),
     row("POST", "/v1/oauth/token", Always, [400; 3]),
+    row("DELETE", "/v1/oauth/tokens/{id}", Always, [401, 404, 404]),
     row("GET", "/.well-known/openid-configuration", UntilSuspended, [200; 3]),
     row("GET", "/.well-known/oauth-authorization-server", UntilSuspended, [200; 3]),
     row("GET", "/.well-known/jwks.json", UntilSuspended, [200; 3]),

@@ -96,7 +96,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("peers.read", &["GET /v1/cluster/hosts", "GET /v1/history"]),
     ("admin", &["GET /v1/notifications", "POST /v1/notifications"]),
     ("admin", &["DELETE /v1/notifications/{id}", "POST /v1/notifications/{id}/test"]),
-    ("client", &["GET /v1/license"]),
+    ("client", &["GET /v1/license", "DELETE /v1/oauth/tokens/{id}"]),
     ("peers.read", &["GET /v1/peers", "GET /v1/peers/{id}", "GET /v1/cluster/status", "GET /v1/cluster/lock"]),
     ("peers.read", &["GET /v1/events", "GET /v1/doctor", "GET /v1/peers/{id}/history", "GET /v1/peers/{id}/ping"]),
     ("peers.write", &["POST /v1/peers", "PUT /v1/peers/{id}", "DELETE /v1/peers/{id}"]),

@@ -23,7 +23,7 @@ async fn joined(a: LiveAgent, b: LiveAgent) -> (LiveAgent, LiveAgent) {
     (a, b)
 }
 
-async fn public_pair() -> (LiveAgent, LiveAgent) {
+pub(super) async fn public_pair() -> (LiveAgent, LiveAgent) {
     joined(LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await).await
 }
 
@@ -112,6 +112,31 @@ async fn a_request_is_proxied_for_one_hop_and_only_if_authorized() {
 }
 
 /// Returns the path of an API endpoint with its parameters replaced by plausible but unknown ids.
+// accepts: 128-3
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_audit_log_tells_a_pause_from_a_resume_and_names_the_host() {
+    let (a, b) = public_pair().await;
+    let b_id = b.id().to_string();
+    let made = a.caller.post("/v1/services", json!({"target_peer_id": b_id, "name": "tills"})).await.expect(201);
+    through(&a, &b_id, Method::PUT, "/v1/pause", json!({"paused": true})).await.expect(200);
+    a.caller.put("/v1/pause", json!({"paused": false})).await.expect(200);
+    a.caller.put("/v1/pause", json!({"paused": true, "service_id": made["id"]})).await.expect(200);
+    a.caller.put("/v1/pause", json!({"paused": false, "service_id": "svc_x"})).await.expect(404);
+
+    let audit = a.caller.get("/v1/audit?limit=4").await.expect(200);
+    let endings = [
+        " failed to resume a service on host-1.",
+        " paused the service tills on host-1.",
+        " resumed host-1.",
+        " paused host-2.",
+    ];
+    for (number, ending) in endings.into_iter().enumerate() {
+        let entry = &audit["entries"][number];
+        assert!(entry["summary"].as_str().unwrap().ends_with(ending), "{entry}");
+        assert_eq!(entry["verb"], "setPause");
+    }
+}
+
 pub(super) fn path_of(endpoint: &Endpoint) -> String {
     let path = endpoint.path.replace("{name}", "wan_x");
     path.replace("{id}", "peer_x").replace("{sid}", "svc_x").replace("{rid}", "1").replace("{cid}", "cli_x")

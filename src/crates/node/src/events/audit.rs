@@ -22,6 +22,12 @@ pub struct AuditEntry {
     /// this agent began, it is the address or host name that this agent dialled.
     pub source: String,
     pub verb: String,
+    /// What the request did, if `verb` stands for several things, as it does for a pause and a resume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    /// The name of the peer that served the request, which is another host if this agent only proxied it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_name: Option<String>,
     pub object: String,
     /// The name that the object of an audited change, such as a service or a peer, had at the time of the change.
     pub object_name: Option<String>,

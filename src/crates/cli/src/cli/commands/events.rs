@@ -12,11 +12,12 @@ use arctic_api_types::responses::{AuditEntry, AuditList, Event, key};
 
 const AUDIT: Noun<Received<AuditEntry>> = Noun::of_response(&[
     Column::new("TIME", key!(AuditEntry.time), cell_time),
-    Column::new("ACTOR", key!(AuditEntry.actor), |entry, _, _| or_else(&entry.actor_name, &entry.actor)),
+    Column::wide("ACTOR", key!(AuditEntry.actor), |entry, _, _| or_else(&entry.actor_name, &entry.actor)),
     Column::new("SOURCE", key!(AuditEntry.source), cell_plain),
     Column::new("VERB", key!(AuditEntry.verb), cell_plain),
-    Column::new("OBJECT", key!(AuditEntry.object), |entry, _, _| or_else(&entry.object_name, &entry.object)),
+    Column::wide("OBJECT", key!(AuditEntry.object), |entry, _, _| or_else(&entry.object_name, &entry.object)),
     Column::new("RESULT", key!(AuditEntry.result), cell_plain),
+    Column::new("SUMMARY", key!(AuditEntry.summary), cell_summary),
     Column::wide("REQUEST", key!(AuditEntry.request_id), cell_plain),
 ]);
 
@@ -26,6 +27,14 @@ const EVENT: Noun<Received<Event>> = Noun::of_response(&[
     Column::new("ABOUT", "about", cell_about),
     Column::wide("ID", key!(Event.id), cell_plain),
 ]);
+
+/// An agent of release 0.7.0 sends no summary, so its actor and its object stand in for one.
+fn cell_summary(entry: &Received<AuditEntry>, _: &'static str, _: &View) -> String {
+    if !entry.summary.is_empty() {
+        return output::plain(&entry.json[key!(AuditEntry.summary)]);
+    }
+    format!("{}: {}", or_else(&entry.actor_name, &entry.actor), or_else(&entry.object_name, &entry.object))
+}
 
 /// Formats the event's fields that have no column of their own. An id is omitted if the event also has the matching
 /// name.
@@ -116,7 +125,7 @@ mod tests {
         assert_eq!(about(lock), "lock=compose apply by london");
         let entry = json!({"actor": "cli_1", "actor_name": null, "object": "/v1/peers/peer_2", "object_name": "tokyo"});
         let entry = Received::read(&entry).unwrap();
-        let shown = [1, 4].map(|n| (AUDIT.columns[n].cell)(&entry, AUDIT.columns[n].key, &view));
-        assert_eq!(shown, ["cli_1", "tokyo"]);
+        let shown = [1, 4, 6].map(|n| (AUDIT.columns[n].cell)(&entry, AUDIT.columns[n].key, &view));
+        assert_eq!(shown, ["cli_1", "tokyo", "cli_1: tokyo"]);
     }
 }

@@ -72,6 +72,8 @@ impl Handshakes {
             actor_name: name.clone(),
             source,
             verb: ground.text().to_owned(),
+            action: None,
+            peer_name: None,
             object: format!("/v1/peers/{peer}"),
             object_name: name,
             result: "ok".to_owned(),
