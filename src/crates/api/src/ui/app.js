@@ -7,7 +7,7 @@ import { h, render } from "./dom.js";
 import events from "./events.js";
 import explain from "./explain.js";
 import flows from "./flows.js";
-import { clock, date } from "./format.js";
+import { asSentence, clock, date } from "./format.js";
 import { RENEW } from "./health.js";
 import { Live } from "./live.js";
 import { login } from "./login.js";
@@ -16,13 +16,27 @@ import { code, empty, errorMessage, head, mark, verdict, waiting } from "./parts
 import peers from "./peers.js";
 import perf from "./perf.js";
 import services from "./services.js";
-import { callPublic, grants, isSignedIn, resumeSession, signIn, signInWithToken, signOut } from "./session.js";
+import {
+    callPublic,
+    forgetSession,
+    grants,
+    isSignedIn,
+    resumeSession,
+    signIn,
+    signInWithToken,
+    signOut,
+} from "./session.js";
 import sites from "./sites.js";
 import topology from "./topology.js";
 import usage from "./usage.js";
 
 const PAGES = { overview, topology, sites, services, flows, usage, explain, peers, perf, events, audit, doctor };
-const BADGES = { live: ["ok", "Live"], reconnecting: ["warn", "Reconnecting"], stale: ["bad", "Offline"] };
+const BADGES = {
+    live: ["ok", "Live"],
+    reconnecting: ["warn", "Reconnecting"],
+    failing: ["warn", "Not updating"],
+    stale: ["bad", "Offline"],
+};
 /** The start of the URL fragment in a sign-in link from `arctic dashboard`. The access token follows. */
 const TOKEN_PREFIX = "#token=";
 
@@ -30,13 +44,13 @@ const root = document.getElementById("app");
 const loginState = { identity: null, notice: null, error: null, busy: false, submit: submitCredential };
 let cluster = null;
 let live = null;
-/** The result of the open page's `load` function, and the key of the route that it was loaded for. */
+/** The result of the open page's `load` function, when it arrived, and the key of the route that it was loaded for. */
 let loaded = notLoaded(null);
 let isMenuOpen = false;
 let isDrawing = false;
 
 function notLoaded(key) {
-    return { key, value: null, error: null };
+    return { key, value: null, at: null, error: null };
 }
 
 /** Decodes one segment of a URL path. Returns an empty string if the segment is malformed. */
@@ -121,10 +135,21 @@ function startSession() {
     load();
 }
 
-/** Signs out and shows the sign-in page, with `notice` as the explanation. */
+/** Ends the session at the agent too, and tells the user if that fails. */
+function leave() {
+    signOut().catch((e) => {
+        // A token that the agent rejects needs no revocation.
+        if (e.status === 401 || isSignedIn()) return;
+        const rest = "The session stays valid in other tabs and through its link for up to an hour.";
+        endSession(`Only this tab has signed out. ${asSentence(e.message)} ${rest}`);
+    });
+    endSession();
+}
+
+/** Forgets the session and shows the sign-in page, with `notice` as the explanation. */
 function endSession(notice = null) {
     stopUpdates();
-    signOut();
+    forgetSession();
     Object.assign(loginState, { notice, error: null });
     draw();
 }
@@ -141,7 +166,8 @@ function changed() {
     draw();
 }
 
-const lacksScope = (page) => page.scope !== undefined && !grants(page.scope);
+/** Returns the scope that a page needs and the session lacks, if any. */
+const missingScope = (page) => ["peers.read", page.scope].find((scope) => scope && !grants(scope));
 
 /** Calls the open page's `load` function, and calls it again every `page.every` milliseconds. */
 async function load() {
@@ -149,28 +175,38 @@ async function load() {
     const page = PAGES[here.name];
     if (loaded.key !== here.key) loaded = notLoaded(here.key);
     clearTimeout(load.next);
-    if (!page.load || !cluster || lacksScope(page)) return;
+    if (!page.load || !cluster || missingScope(page)) return;
     const attempt = {};
     load.last = attempt;
-    let [value, error] = [loaded.value, null];
+    let next = loaded;
     if (!document.hidden) {
         try {
-            value = await page.load({ cluster, ...here });
-        } catch (e) {
-            [value, error] = [e.status === 0 ? value : null, e];
+            next = { key: here.key, value: await page.load({ cluster, ...here }), at: Date.now(), error: null };
+        } catch (error) {
+            // Old data is still of use while the agent cannot respond, but not once it has refused the request.
+            next = error.status === 0 || error.status >= 500 ? { ...next, error } : { ...notLoaded(here.key), error };
         }
     }
     if (load.last !== attempt || !cluster) return;
-    loaded = { key: here.key, value, error };
+    loaded = next;
     const every = typeof page.every === "function" ? page.every({ cluster, ...here }) : page.every;
     if (every) load.next = setTimeout(load, every);
     draw();
 }
 
 function badge() {
-    const [level, text] = BADGES[live.state];
-    const since = live.state === "stale" ? ` since ${clock(live.receivedAt)}` : "";
-    return h("p", { class: `badge ${level}`, role: "status", "data-state": live.state }, mark(level), text + since);
+    // The event stream can stay open while every other request fails.
+    const state = live.state === "live" && cluster.isStale ? "failing" : live.state;
+    const [level, text] = BADGES[state];
+    const since = state === "stale" ? ` since ${clock(live.receivedAt)}` : "";
+    return h("p", { class: `badge ${level}`, role: "status", "data-state": state }, mark(level), text + since);
+}
+
+function staleNotice() {
+    const { failure, refreshedAt } = cluster;
+    const cause = failure && (failure.status === 0 ? "The agent is not responding." : asSentence(failure.message));
+    const age = `This page shows data from ${clock(refreshedAt)}, which may no longer hold.`;
+    return h("p", { class: "notice" }, mark("warn"), " ", cause && `${cause} `, age);
 }
 
 function suspended({ license }) {
@@ -189,24 +225,31 @@ function suspended({ license }) {
 function content(here) {
     const page = PAGES[here.name];
     if (cluster.license?.state === "suspended") return suspended(cluster);
-    if (!cluster.status) return [head(page.title, null), cluster.failure ? errorMessage(cluster.failure) : waiting()];
-    if (lacksScope(page)) {
-        const scopes = page.scope === "admin" ? page.scope : `peers.read,${page.scope}`;
+    if (missingScope(page)) {
+        const scopes = page.scope === "admin" ? page.scope : "peers.read,services.read";
         return [
             head(page.title, null),
             empty(
-                `This page needs the ${page.scope} scope, which your session does not have. Create a credential with that scope, and sign in with it:`,
+                `This page needs the ${missingScope(page)} scope, which your session does not have. Create a credential with that scope, and sign in with it:`,
                 `arctic credentials create --scopes ${scopes}`,
             ),
         ];
     }
+    if (!cluster.status) return [head(page.title, null), cluster.failure ? errorMessage(cluster.failure) : waiting()];
+    const peer = here.query.get("peer");
+    if (peer && !cluster.peers.some(({ id }) => id === peer)) {
+        const back = h("a", { href: `#/${here.name}` }, `Open this page for ${cluster.own?.name}`);
+        return [head(page.title, null), h("p", null, "The peer in this link is not in the cluster. ", back)];
+    }
     // A redraw can run after the URL has changed but before `hashchange` fires, while `loaded` still belongs to the old page.
     const own = loaded.key === here.key ? loaded : notLoaded(here.key);
-    return page.view({ cluster, go, loaded: own, width: root.querySelector(".head")?.clientWidth ?? 600, ...here });
+    const width = root.querySelector(".head")?.clientWidth ?? 600;
+    return page.view({ cluster, live, go, loaded: own, width, ...here });
 }
 
 function shell() {
     const here = route();
+    const hasSnapshot = cluster.status !== null && cluster.license?.state !== "suspended";
     const link = ([name, page]) =>
         h("li", null, h("a", { href: `#/${name}`, "aria-current": name === here.name ? "page" : null }, page.title));
     return [
@@ -220,7 +263,7 @@ function shell() {
                 h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }),
                 h("span", null, cluster.own?.name ?? "Arctic"),
             ),
-            cluster.status && cluster.license?.state !== "suspended" && badge(),
+            hasSnapshot && badge(),
             h(
                 "button",
                 {
@@ -235,22 +278,10 @@ function shell() {
                 "nav",
                 { id: "pages", "aria-label": "Pages" },
                 h("ul", null, Object.entries(PAGES).map(link)),
-                h("button", { class: "plain", onclick: () => endSession() }, "Sign out"),
+                h("button", { class: "plain", onclick: leave }, "Sign out"),
             ),
         ),
-        h(
-            "main",
-            null,
-            cluster.failure?.status === 0 &&
-                cluster.status &&
-                h(
-                    "p",
-                    { class: "notice" },
-                    mark("warn"),
-                    ` The agent is not responding. This page shows data from ${clock(live.receivedAt)}.`,
-                ),
-            content(here),
-        ),
+        h("main", null, hasSnapshot && cluster.isStale && staleNotice(), content(here)),
     ];
 }
 

@@ -1,6 +1,7 @@
 // The dashboard's snapshot of the cluster. It is refreshed every few seconds and after each event.
 
 import { backupOf } from "./health.js";
+import { carriage, isInline } from "./inline.js";
 import { call, grants, now } from "./session.js";
 
 const REFRESH_INTERVAL_MS = 3_000;
@@ -11,6 +12,8 @@ const PAUSE_FACTOR = 20;
 const POLLED_PEERS_MAX = 16;
 const CONCURRENT_POLLS = 3;
 const PEER_TIMEOUT_MS = 4_000;
+/** A hidden tab does not refresh. From this age on, its snapshot counts as stale until the next refresh. */
+const HIDDEN_STALE_MS = 30_000;
 const EVENTS_MAX = 1_000;
 const SAMPLES_MAX = 120;
 /** The check that reports an uplink in these states. For all others, it is `uplink.state`. */
@@ -22,6 +25,10 @@ export class Cluster {
     peers = [];
     services = [];
     license = null;
+    /** Whether `services` has been loaded. It never is without the scope `services.read`. */
+    hasServices = false;
+    /** When the snapshot was last refreshed. */
+    refreshedAt = null;
     /** The problems and the uplinks that each host has reported, by peer ID. */
     hosts = new Map();
     /** The peer list that each polled peer reported, by the ID of the reporting peer. */
@@ -42,6 +49,7 @@ export class Cluster {
     failure = null;
     /** How many milliseconds this agent took to respond during the last refresh. */
     #latency = 0;
+    #hasSlept = false;
     #isWoken = false;
     #isStopped = false;
     #resume = null;
@@ -52,6 +60,11 @@ export class Cluster {
 
     get own() {
         return this.peers.find((peer) => peer.is_local);
+    }
+
+    /** Whether the snapshot may no longer hold, because it could not be refreshed. */
+    get isStale() {
+        return this.failure !== null || (this.#hasSlept && Date.now() - this.refreshedAt > HIDDEN_STALE_MS);
     }
 
     peerName(id) {
@@ -75,7 +88,8 @@ export class Cluster {
     async run() {
         while (!this.#isStopped) {
             this.#isWoken = false;
-            if (!document.hidden) await this.#refresh();
+            if (document.hidden) this.#hasSlept = true;
+            else await this.#refresh();
             const pause = this.#isWoken
                 ? Math.max(EARLY_REFRESH_MS, this.#latency)
                 : Math.max(REFRESH_INTERVAL_MS, PAUSE_FACTOR * this.#latency);
@@ -114,12 +128,15 @@ export class Cluster {
                 call("v1/cluster/hosts"),
                 grants("services.read") ? call("v1/services") : { services: [] },
             ]);
+            const sites = services.some(isInline) ? await call("v1/sites") : null;
             this.#latency = Date.now() - began;
+            this.refreshedAt = Date.now();
+            this.#hasSlept = false;
             Object.assign(this, { status, peers, hosts: new Map(hosts.map((host) => [host.id, host])), failure: null });
             this.#samplePaths();
             this.#markMoves();
             this.changed();
-            await this.#pollPeers(services);
+            await this.#pollPeers(services, sites);
         } catch (e) {
             this.failure = e;
         }
@@ -127,7 +144,7 @@ export class Cluster {
     }
 
     /** Polls the healthy peers to check that they respond, and to get what only they know: their paths and their services' state. */
-    async #pollPeers(services) {
+    async #pollPeers(services, sites) {
         const others = this.peers.filter((peer) => !peer.is_local).slice(0, POLLED_PEERS_MAX);
         const polled = others.filter((peer) => peer.status === "healthy" && !this.isMetered(peer.id));
         for (const id of [...this.unresponsive.keys(), ...this.views.keys()]) {
@@ -137,33 +154,41 @@ export class Cluster {
             }
         }
         const known = new Map();
+        const siteLists = new Map([[this.own?.id, sites]]);
         const waiting = [...polled];
         const worker = async () => {
             for (let peer = waiting.shift(); peer; peer = waiting.shift()) {
-                const isSource = services.some((service) => service.source_peer_id === peer.id);
-                for (const service of await this.#pollPeer(peer.id, isSource)) known.set(service.id, service);
+                const owned = services.filter((service) => service.source_peer_id === peer.id);
+                const reported = await this.#pollPeer(peer.id, owned);
+                for (const service of reported.services ?? []) known.set(service.id, service);
+                siteLists.set(peer.id, reported.sites);
             }
         };
         await Promise.all(Array.from({ length: CONCURRENT_POLLS }, worker));
-        this.services = services.map((service) => merged(service, known.get(service.id), this));
+        this.services = services.map((service) => merged(service, known.get(service.id), siteLists, this));
+        this.hasServices = grants("services.read");
         this.#sample();
     }
 
-    async #pollPeer(id, isSource) {
+    /** Returns the `services` and the `sites` of a peer, as far as they are needed for the services that it has `owned`. */
+    async #pollPeer(id, owned) {
         const options = { peer: id, timeoutMs: PEER_TIMEOUT_MS };
         const began = now();
         try {
             this.views.set(id, (await call("v1/peers", options)).peers);
             this.unresponsive.delete(id);
-            return isSource ? (await call(`v1/services?source_peer_id=${id}`, options)).services : [];
+            if (owned.length === 0) return {};
+            const { services } = await call(`v1/services?source_peer_id=${id}`, options);
+            const needsSites = owned.some((service) => isInline(service) && service.target_peer_id !== this.own?.id);
+            return { services, sites: needsSites ? await call("v1/sites", options) : null };
         } catch (e) {
+            this.views.delete(id);
             // An error response shows that the peer is alive, except PEER_UNREACHABLE, which comes from this agent.
             if (e.status === 0 || e.code === "PEER_UNREACHABLE") {
                 if (!this.unresponsive.has(id)) this.unresponsive.set(id, began);
-                this.views.delete(id);
                 this.changed();
             }
-            return [];
+            return {};
         }
     }
 
@@ -215,8 +240,20 @@ export class Cluster {
 
 const appended = (samples, newest) => [...samples.slice(1 - SAMPLES_MAX), newest];
 
+/**
+ * Says whether an inline service carries traffic, and which `host` says so. This agent's word counts if it is one of the two
+ * servers. `isCarried` is null if neither server could be asked.
+ */
+function inlineState({ source_peer_id: source, target_peer_id: target }, siteLists, cluster) {
+    const ends = target === cluster.own?.id ? [target, source] : [source, target];
+    const witness = ends.find((id) => siteLists.get(id));
+    if (!witness) return { isCarried: null };
+    const other = witness === source ? target : source;
+    return { ...carriage(siteLists.get(witness), other), host: cluster.peerName(witness) };
+}
+
 /** Merges this agent's view of a service with the view of the service's source peer, which takes precedence. */
-function merged(service, atSource, cluster) {
+function merged(service, atSource, siteLists, cluster) {
     const own = service.conditions.map((condition) => ({ ...condition, peer: cluster.own?.name }));
     const source = (atSource?.conditions ?? []).map((condition) => ({ ...condition, peer: service.source_peer_name }));
     return {
@@ -225,6 +262,7 @@ function merged(service, atSource, cluster) {
         paused: atSource?.paused ?? service.paused,
         current_target_peer_id: atSource?.current_target_peer_id ?? service.current_target_peer_id,
         traffic: atSource?.traffic ?? service.traffic ?? null,
+        inline: isInline(service) ? inlineState(service, siteLists, cluster) : null,
         conditions: [...source, ...own],
         isSourceDown: cluster.isDown(service.source_peer_id),
         areTargetsDown: [service.target_peer_id, ...(service.fallback_peer_ids ?? [])].every((id) => cluster.isDown(id)),

@@ -1,8 +1,8 @@
 // The Doctor page: the results of `arctic doctor` on one host.
 
 import { h } from "./dom.js";
-import { count } from "./format.js";
-import { fixAdvice, mark, peerHead, placeholder, verdict } from "./parts.js";
+import { aboutHost, count } from "./format.js";
+import { fixAdvice, mark, peerHead, placeholder, shownHost, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const GROUPS = [
@@ -14,7 +14,7 @@ const GROUPS = [
 ];
 
 /** Shows a check. Its summary says what holds when it passes, so any other result is headed by its cause. */
-function check(level, { id, summary, cause, fix }) {
+function check(level, host, { id, summary, cause, fix }) {
     return h(
         "li",
         { key: `${id} ${cause}` },
@@ -22,8 +22,8 @@ function check(level, { id, summary, cause, fix }) {
         h(
             "div",
             null,
-            h("p", null, h("strong", null, cause ?? summary), " ", h("code", { class: "quiet" }, id)),
-            fix && fixAdvice(fix),
+            h("p", null, h("strong", null, aboutHost(cause ?? summary, host)), " ", h("code", { class: "quiet" }, id)),
+            fix && fixAdvice(fix, host),
         ),
     );
 }
@@ -38,23 +38,24 @@ export default {
         );
     },
     view(page) {
-        const { value: checks } = page.loaded;
+        const { value: checks, error } = page.loaded;
+        const host = shownHost(page);
         const of = (status) => (checks ?? []).filter((check) => check.status === status);
-        const isHealthy = checks && !of("fail").length && !of("warn").length;
+        const isHealthy = checks && !error && !of("fail").length && !of("warn").length;
         return [
             peerHead(page, "Doctor", ["doctor"]),
             placeholder(page.loaded, "Running checks…"),
             isHealthy &&
                 verdict(
                     "ok",
-                    `${count(of("pass").length, "check")} passed. There is nothing to fix on this host.`,
+                    `${count(of("pass").length, "check")} passed. There is nothing to fix on ${host}.`,
                     null,
                 ),
             GROUPS.filter(([status]) => of(status).length).map(([status, level, title]) => {
                 const list = h(
                     "ul",
                     { class: "issues" },
-                    of(status).map((one) => check(level, one)),
+                    of(status).map((one) => check(level, host, one)),
                 );
                 if (status === "fail" || status === "warn" || status === "advice")
                     return h("section", { key: status }, h("h2", null, title), list);

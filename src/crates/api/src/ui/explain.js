@@ -1,8 +1,9 @@
 // The Explain page: which route matches a packet, and why the other routes do not.
 
 import { h } from "./dom.js";
-import { asSentence, rate } from "./format.js";
-import { field, peerHead, placeholder, quiet, state, table, unbroken, verdict } from "./parts.js";
+import { aboutHost, asSentence, rate } from "./format.js";
+import { carriage, inlineServerAt } from "./inline.js";
+import { field, offerReason, peerHead, placeholder, quiet, shownHost, state, table, unbroken, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const PROTOCOLS = ["tcp", "udp", "icmp", "icmpv6"];
@@ -13,19 +14,67 @@ const RESULTS = {
     not_captured: ["none", "Arctic does not carry this packet."],
 };
 const CANDIDATES_SHOWN = 100;
+/** The form's label for each field of the request. */
+const LABELS = Object.fromEntries([
+    ["src", "Source address"],
+    ["dst", "Destination address"],
+    ["dport", "Port"],
+    ["proto", "Protocol"],
+]);
 
 function packetOf(query) {
-    const packet = { src: query.get("src"), dst: query.get("dst"), proto: query.get("proto") || "tcp" };
-    if (query.get("dport")) packet.dport = Number(query.get("dport"));
+    const given = (name) => query.get(name)?.trim();
+    const packet = { src: given("src"), dst: given("dst"), proto: given("proto") || "tcp" };
+    if (given("dport")) packet.dport = Number(given("dport"));
     return packet.src && packet.dst ? packet : null;
 }
 
-function explanation(found) {
+/** Replaces the names of the request's fields in an error with the labels that the user sees. */
+function withLabels(error) {
+    const field = /(?:field )?`(src|dst|dport|proto)`|\b(src|dst)(?= )/g;
+    error.message = error.message.replace(field, (_, quoted, bare) => `the ${LABELS[quoted ?? bare].toLowerCase()}`);
+    return error;
+}
+
+const serviceLink = (id, name) => h("a", { href: `#/services/${encodeURIComponent(id)}` }, name);
+
+/** Explains a packet that no route captures, if the shown host is an inline server and the packet's other end is one too. */
+function inlineExplanation(packet, list, page) {
+    const { cluster, query } = page;
+    const [own, host] = [query.get("peer") ?? cluster.own?.id, shownHost(page)];
+    const [from, to] = [packet.src, packet.dst].map((address) => inlineServerAt(list, address));
+    const other = to?.site.peer_id === own ? from : to;
+    const isInlineHost = list.sites.some((site) => site.peer_id === own && site.inline);
+    if (!isInlineHost || !other || other.site.peer_id === own) return null;
+
+    const result = (level, text, ...more) =>
+        h("section", { "aria-live": "polite" }, verdict(level, text, null), h("p", null, more));
+    if (other === to && from && from.site.peer_id !== own) {
+        const there = `#/explain?${new URLSearchParams({ ...packet, peer: from.site.peer_id })}`;
+        const text = `This packet does not pass ${host}.`;
+        return result("none", text, h("a", { href: there }, `Explain it on ${from.site.peer_name}`));
+    }
+    const { isCarried, reason } = carriage(list, other.site.peer_id, other.network);
+    if (!isCarried) return result("warn", "This packet travels in clear, outside Arctic.", offerReason(reason, host));
+
+    const [source, target] = [from?.site.peer_id ?? own, to.site.peer_id];
+    const service = cluster.services.find((s) => s.inline && s.source_peer_id === source && s.target_peer_id === target);
+    return result(
+        "ok",
+        from ? RESULTS.captured[1] : `Arctic carries this packet if it leaves ${host} with an address of ${host}.`,
+        `It needs no route, because ${host} and ${other.site.peer_name} are inline servers.`,
+        service && [" The service ", serviceLink(service.id, service.name), ` sends it to ${to.site.peer_name}.`],
+        " Only the packets of the agents' own ports stay on the wire.",
+        !from && " NAT gives such an address to the packets of a container.",
+    );
+}
+
+function explanation(found, host) {
     const result = found.message.includes("the traffic goes direct") ? "direct" : found.result;
     const [level, text] = RESULTS[result] ?? ["none", found.result];
     const service = found.service_name && [
         " The service ",
-        h("a", { href: `#/services/${encodeURIComponent(found.service_id)}` }, found.service_name),
+        serviceLink(found.service_id, found.service_name),
         ` sends it to ${found.target_peer_name ?? "a removed peer"} `,
         found.plane === "iptun" ? "through the IP tunnel" : `over the ${found.transport} transport`,
         found.limit_mbps ? `, at up to ${rate(found.limit_mbps * 1e6)}` : "",
@@ -35,7 +84,7 @@ function explanation(found) {
         "section",
         { "aria-live": "polite" },
         verdict(level, text, null),
-        h("p", null, asSentence(found.message), service),
+        h("p", null, aboutHost(asSentence(found.message), host), service),
         found.candidates.length > 0 &&
             table(
                 "Routes, in the order in which they are evaluated",
@@ -71,9 +120,13 @@ function explanation(found) {
 export default {
     title: "Explain",
     scope: "services.read",
+    every: 5_000,
     async load({ query }) {
         const packet = packetOf(query);
-        return packet && call("v1/routes/explain", { json: packet, peer: query.get("peer") });
+        if (!packet) return null;
+        const peer = query.get("peer");
+        const found = await call("v1/routes/explain", { json: packet, peer }).catch((e) => Promise.reject(withLabels(e)));
+        return { found, sites: found.result === "captured" ? null : await call("v1/sites", { peer }) };
     },
     view(page) {
         const { query, go, loaded } = page;
@@ -85,8 +138,9 @@ export default {
             event.preventDefault();
             go(Object.fromEntries(new FormData(event.target)));
         };
-        const part = (name, label, props) =>
-            field(label, { name, value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false", ...props });
+        const { found, sites } = loaded.value ?? {};
+        const part = (name, props) =>
+            field(LABELS[name], { name, value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false", ...props });
         return [
             peerHead(page, "Explain", ["routes", "explain", ...words]),
             h(
@@ -97,13 +151,13 @@ export default {
             h(
                 "form",
                 { class: "packet", onsubmit: submit },
-                part("src", "Source address", { required: true, placeholder: "10.0.1.20" }),
-                part("dst", "Destination address", { required: true, placeholder: "10.0.2.80" }),
-                part("dport", "Port", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "443", class: "short" }),
+                part("src", { required: true, placeholder: "10.0.1.20" }),
+                part("dst", { required: true, placeholder: "10.0.2.80" }),
+                part("dport", { inputmode: "numeric", pattern: " *[0-9]* *", placeholder: "443", class: "short" }),
                 h(
                     "label",
                     null,
-                    "Protocol",
+                    LABELS.proto,
                     h(
                         "select",
                         { name: "proto", value: query.get("proto") || "tcp" },
@@ -113,7 +167,7 @@ export default {
                 h("button", null, "Explain"),
             ),
             (packet || loaded.error) && placeholder(loaded),
-            loaded.value && explanation(loaded.value),
+            found && ((sites && inlineExplanation(packet, sites, page)) || explanation(found, shownHost(page))),
         ];
     },
 };

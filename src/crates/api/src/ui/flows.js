@@ -1,8 +1,8 @@
 // The Flows page: the connections and datagram flows that one agent carries, has carried or has refused.
 
 import { h } from "./dom.js";
-import { bytes, clock, count, duration, number, rate, roundTrip } from "./format.js";
-import { address, choice, empty, peerHead, placeholder, quiet, search, state, table, unbroken } from "./parts.js";
+import { aboutHost, bytes, clock, count, duration, number, rate, roundTrip } from "./format.js";
+import { address, choice, empty, peerHead, placeholder, quiet, search, shownHost, state, table, unbroken, withCode } from "./parts.js";
 import { call, now } from "./session.js";
 
 /** The most flows that are shown on a wide screen. */
@@ -32,8 +32,12 @@ function protocol(flow) {
     return flow.protocol.toUpperCase().replace("V6", "v6");
 }
 
-const transport = (flow) =>
-    `${flow.carrier === "tunnel" ? "IP tunnel" : flow.carrier} to ${flow.target_peer_name ?? "a removed peer"}`;
+/** Says how a flow travels. Between inline servers, the agent also gives the reason. */
+function transport(flow) {
+    const target = flow.target_peer_name ?? "a removed peer";
+    if (flow.way) return `to ${target} ${flow.way.replace(/^packets/, "as packets").replace(/^proxy/, "through the proxy")}`;
+    return unbroken(`${flow.carrier === "tunnel" ? "IP tunnel" : flow.carrier} to ${target}`);
+}
 
 function started(flow) {
     const age = duration((flow.ended_at ? Date.parse(flow.ended_at) : now()) - Date.parse(flow.started_at));
@@ -58,7 +62,7 @@ function verdict(flow, prefix = "") {
         flow.observation,
         others.length > 0 && `Also: ${others.map(share).join("; ")}.`,
         flow.server_response_ms !== null && `The server responds in ${roundTrip(flow.server_response_ms)}.`,
-        flow.advice.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part)),
+        withCode(flow.advice),
         flow.hub?.text,
         ...(flow.hub?.commands ?? []).map((command) => h("code", null, command)),
         flow.caveat,
@@ -75,7 +79,7 @@ function verdict(flow, prefix = "") {
 /** Returns whether every word of a search occurs in the flow's addresses, protocol, service, target peer, state or verdict. */
 function matches(flow, words) {
     const ends = [endpoint(flow, "client"), endpoint(flow, "destination")];
-    const fields = [...ends, protocol(flow), flow.service_name, flow.target_peer_name, flow.state, flow.reason];
+    const fields = [...ends, protocol(flow), flow.service_name, flow.target_peer_name, flow.state, flow.reason, flow.way];
     const text = [...fields, flow.waits?.[0]?.text].join(" ").toLowerCase();
     return words.every((word) => text.includes(word));
 }
@@ -91,12 +95,12 @@ const COLUMNS = [
         name: "Service",
         cell: (flow) => [
             unbroken(flow.service_name ?? "a deleted service"),
-            h("small", null, unbroken(transport(flow))),
+            h("small", null, transport(flow)),
         ],
     },
     {
         name: "State, waits for",
-        cell: (flow) => [flowState(flow), flow.reason && h("small", null, flow.reason), verdict(flow)],
+        cell: (flow) => [flowState(flow), flow.reason && h("small", null, withCode(flow.reason)), verdict(flow)],
     },
     { name: "To target", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_target, flow.bytes_to_target) },
     { name: "To source", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_source, flow.bytes_to_source) },
@@ -118,7 +122,8 @@ const COMPACT_COLUMNS = [
                 flow.state !== "open" && [flowState(flow), " · "],
                 protocol(flow),
                 flow.service_name && [" · ", unbroken(flow.service_name)],
-                flow.reason && ` · ${flow.reason}`,
+                flow.way && [" · ", transport(flow)],
+                flow.reason && [" · ", withCode(flow.reason)],
                 flow.waits_for === "idle" && " · idle",
             ),
             flow.waits_for !== "idle" && verdict(flow, flow.state === "open" ? "Waits for: " : "Waited for: "),
@@ -135,18 +140,31 @@ const COMPACT_COLUMNS = [
 ];
 
 /** Returns the sentences above the table, which say how many flows are open and which of them are listed. */
-function summary({ open, flows, order, limit }, found, shown, isSearch) {
+function summary({ open, flows, order, limit }, found, shown, isSearch, missesUdp) {
     const isPartial = flows.length >= limit;
     const among = isPartial ? ` among the ${order} ${number(flows.length)}` : "";
     return [
-        `${count(open, "flow is", "flows are")} open.`,
+        open !== null && `${count(open, "flow is", "flows are")} open.`,
         isSearch && `${count(found.length, "flow matches", "flows match")} the search${among}.`,
         (shown.length < found.length || (isPartial && !isSearch)) &&
             `Showing the ${isSearch ? "first" : order} ${shown.length}.`,
-        "Only the source peer lists a UDP flow.",
+        missesUdp && "The UDP flows of a route are listed only on its source peer.",
     ]
         .filter(Boolean)
         .join(" ");
+}
+
+/** Says why the list is empty. */
+function noFlows(filter, isOfService, cluster) {
+    if (filter && filter !== BUSIEST) return empty(`There are no ${filter} flows${isOfService ? " of this service" : ""}.`);
+    if (isOfService) return empty("This service has no flows.");
+    if (cluster.services.some((service) => service.inline)) {
+        return empty("There are no flows to show. To see with which servers Arctic carries the traffic, run:", "arctic sites list");
+    }
+    return empty(
+        "There are no flows to show. To check whether Arctic would carry a packet, run:",
+        "arctic routes explain --src CLIENT --dst SERVER --proto tcp",
+    );
 }
 
 export default {
@@ -187,8 +205,13 @@ export default {
         const service = cluster.services.find((service) => service.id === id);
         const line = filter === BUSIEST ? ["top"] : ["flows", service?.name, filter && "--state", filter];
         const words = (query.get("find") ?? "").toLowerCase().split(/\s+/).filter(Boolean);
-        const found = value?.flows.filter((flow) => matches(flow, words)) ?? [];
+        const named = (flow) => ({ ...flow, reason: flow.reason && aboutHost(flow.reason, shownHost(page)) });
+        const found = value?.flows.map(named).filter((flow) => matches(flow, words)) ?? [];
         const shown = found.slice(0, narrow.matches ? SHOWN_NARROW : SHOWN);
+        const host = query.get("peer") ?? cluster.own?.id;
+        const missesUdp = cluster.services.some((one) => !one.inline && one.target_peer_id === host);
+        // The number of open flows would seem to contradict a list of other flows.
+        const open = ["ended", "refused"].includes(filter) ? null : value?.open;
         return [
             peerHead(
                 page,
@@ -197,20 +220,16 @@ export default {
                 choice("Show ", filter, (state) => go({ state }), CHOICES),
                 search(page, "Address, port, service"),
             ),
-            service &&
+            id &&
                 h(
                     "p",
                     { class: "filter" },
-                    `Showing only the flows of ${service.name}. `,
+                    `Showing only the flows of ${service?.name ?? "one service"}. `,
                     h("a", { href: "#/flows" }, "Show all flows"),
                 ),
             placeholder(loaded),
-            value && quiet(summary(value, found, shown, words.length > 0)),
-            value?.flows.length === 0 &&
-                empty(
-                    "There are no flows to show. A flow starts when a client sends traffic that matches a route. To check whether a route matches, run:",
-                    "arctic routes explain --src CLIENT --dst SERVER --proto tcp",
-                ),
+            value && quiet(summary({ ...value, open }, found, shown, words.length > 0, missesUdp)),
+            value?.flows.length === 0 && noFlows(filter, Boolean(id), cluster),
             shown.length > 0 &&
                 table(
                     `Flows, ${value.order} first`,

@@ -55,6 +55,10 @@ export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1
 /** Capitalizes a message from the API, and ends it with a full stop. */
 export const asSentence = (text) => capitalized(/[.!?]$/.test(text) ? text : `${text}.`);
 
+/** Names the host in a text that `host` has written about itself, because the reader may be on another host's dashboard. */
+export const aboutHost = (text, host) =>
+    text.replace(/\b[Tt]his host\b/g, () => host).replace(/\b([Tt])his agent\b/g, (_, t) => `${t}he agent of ${host}`);
+
 /** Shortens a client ID to its last six characters, which are random and tell credentials apart. */
 export const credentialLabel = (id) => `…${id.slice(-6)}`;
 

@@ -1,11 +1,11 @@
 // Collects the cluster's issues, and summarizes its health in one sentence.
 
-import { clock, count, date, duration, names } from "./format.js";
+import { aboutHost, clock, count, date, duration, names } from "./format.js";
 
 export const RENEW = "arctic license update --license-file license.json --all";
 const RENEW_SELF_ISSUED = "arctic license create --renew --out - | arctic license update --license-file - --all";
-/** This host's problems that are left out, because the dashboard has fresher data on services and the license. */
-const SHOWN_LIVE = ["service.state", "license.state"];
+/** Returns whether a problem of this host is left out, because the dashboard has fresher data on its subject. */
+const isShownLive = ({ id }, cluster) => id === "license.state" || (id === "service.state" && cluster.hasServices);
 export const SEVERITY_LEVELS = { fail: "bad", warn: "warn", advice: "none" };
 const RANK = { bad: 0, warn: 1 };
 
@@ -16,11 +16,19 @@ const stoppage = (service) =>
     service.conditions.find(({ status, message }) => status === "failed" && !message.includes("go over TCP"));
 
 /**
- * Returns whether a service can carry traffic. As in `arctic status`, it needs its source and one of its targets.
- * @param {{state: string, isSourceDown: boolean, areTargetsDown: boolean}} service
+ * Returns whether a service can carry traffic. As in `arctic status`, it needs its source and one of its targets. An inline
+ * service must also be known to be carried.
+ * @param {{state: string, isSourceDown: boolean, areTargetsDown: boolean, inline: ?{isCarried: ?boolean}}} service
  */
 export const isActive = (service) =>
-    service.state === "active" && !stoppage(service) && !service.isSourceDown && !service.areTargetsDown;
+    service.state === "active" &&
+    !stoppage(service) &&
+    !service.isSourceDown &&
+    !service.areTargetsDown &&
+    (!service.inline || service.inline.isCarried === true);
+
+/** Returns the name of the host on which a problem of `host` is fixed, or null if the host's silence is the problem. */
+export const placeOfFix = (host, problem) => (!host.reachable && problem.id === "path.api" ? null : host.name);
 
 /**
  * @typedef {{name: string, role: string, state: string, degradation: ?string, metered: boolean}} Uplink
@@ -49,14 +57,16 @@ export const alerts = (host) => host?.problems.filter(({ severity }) => severity
 export const lastHeard = (host) =>
     host && !host.reachable && host.age_s !== null ? `last heard ${duration(host.age_s * 1000)} ago` : null;
 
-/** Returns everything that needs attention as `{level: "bad"|"warn", text, fix, host}`, with the most severe issues first. */
+/** Returns everything that needs attention as `{level: "bad"|"warn", text, fix, host, place}`, the most severe first. */
 export function issues(cluster) {
     const { license, status, peers, hosts, services, unresponsive } = cluster;
     const found = [];
-    const add = (level, text, fix = null, host = null) => found.push({ level, text, fix, host });
+    const add = (level, text, fix = null, host = null, place = null) => found.push({ level, text, fix, host, place });
     for (const host of hosts.values()) {
-        for (const { id, severity, cause, fix } of alerts(host)) {
-            if (!host.is_local || !SHOWN_LIVE.includes(id)) add(SEVERITY_LEVELS[severity], cause, fix, host);
+        for (const problem of alerts(host)) {
+            if (host.is_local && isShownLive(problem, cluster)) continue;
+            const cause = aboutHost(problem.cause, host.name);
+            add(SEVERITY_LEVELS[problem.severity], cause, problem.fix, host, placeOfFix(host, problem));
         }
     }
     for (const { id, name, status } of peers) {
@@ -74,7 +84,8 @@ export function issues(cluster) {
     }
     const isNew = (text) => !found.some((issue) => issue.text === text);
     const isShown = (text) => /^peer .* is (unhealthy|unreachable)/.test(text) || license?.warnings.includes(text);
-    for (const text of status?.warnings ?? []) if (!isShown(text) && isNew(text)) add("warn", text);
+    const warnings = status?.warnings.filter((text) => !isShown(text)) ?? [];
+    for (const text of warnings.map((text) => aboutHost(text, cluster.own?.name))) if (isNew(text)) add("warn", text);
     if (license?.license.public_key && license.state !== "valid") {
         const text = `The expiry date of your self-signed license is ${date(license.expires_at)}`;
         add("warn", `${text}, but this agent keeps working after that date`, RENEW_SELF_ISSUED);
@@ -134,8 +145,10 @@ export function headline(cluster, found = issues(cluster)) {
     }
     const members = peers.filter((peer) => peer.is_local || peer.status === "healthy").length;
     const paused = services.filter((service) => service.paused).map((service) => service.name);
-    const running = services.length - paused.length;
-    const pause = paused.length ? ` ${names(paused)} ${paused.length === 1 ? "is" : "are"} paused.` : "";
+    const running = services.filter(isActive).length;
+    const inClear = services.filter((one) => !one.paused && one.inline?.isCarried === false).map(({ name }) => name);
+    const say = (all, what) => (all.length ? ` ${names(all)} ${all.length === 1 ? "is" : "are"} ${what}.` : "");
+    const idle = say(paused, "paused") + say(inClear, "not carrying traffic");
     const subject = [
         { 1: "The only peer", 2: "Both peers" }[members] ?? `All ${members} peers`,
         running > 0 && count(running, "service"),
@@ -144,8 +157,8 @@ export function headline(cluster, found = issues(cluster)) {
         .join(" and ");
     const verb = members === 1 && !running ? "is" : "are";
     return {
-        level: found.length ? "warn" : "ok",
-        text: `${subject} ${verb} healthy${found.length ? `, but ${needAttention(found.length)}` : ""}.${pause}`,
+        level: found.length || inClear.length ? "warn" : "ok",
+        text: `${subject} ${verb} healthy${found.length ? `, but ${needAttention(found.length)}` : ""}.${idle}`,
     };
 }
 

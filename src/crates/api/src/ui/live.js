@@ -14,6 +14,8 @@ const FORBIDDEN_BACKOFF_MS = 10_000;
 export class Live {
     /** When data last arrived on the stream. */
     receivedAt = Date.now();
+    /** Whether all events that the agent had kept have arrived. */
+    hasBacklog = false;
     #isOpen = false;
     #last = "0";
     #ended = new AbortController();
@@ -98,5 +100,9 @@ export class Live {
         this.#last = field("id") ?? this.#last;
         const data = field("data");
         if (data) this.listener.event(JSON.parse(data));
+        if (lines.includes(": live") && !this.hasBacklog) {
+            this.hasBacklog = true;
+            this.listener.changed();
+        }
     }
 }

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import { code, errorMessage, field, mark } from "./parts.js";
 
 const LOOPBACK = ["localhost", "127.0.0.1", "[::1]"];
+const WRONG_CREDENTIAL = { message: "The client ID or the client secret is wrong, or the credential was revoked." };
 
 /** Returns the sign-in page. `identity` is null until the agent has sent it, and `notice` says why the last session ended. */
 export function login({ identity, notice, error, busy, submit }) {
@@ -46,7 +47,7 @@ export function login({ identity, notice, error, busy, submit }) {
                 autocomplete: "current-password",
                 placeholder: "sec_…",
             }),
-            error && errorMessage(error),
+            error && errorMessage(error.status === 401 ? WRONG_CREDENTIAL : error),
             h("button", { disabled: busy }, busy ? "Signing in…" : "Sign in"),
         ),
         h(

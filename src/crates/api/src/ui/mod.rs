@@ -7,6 +7,7 @@
 //! | `session` | Keeps the access token and sends API requests. |
 //! | `live`, `cluster` | Follow the agent's events, and keep a snapshot of the cluster. |
 //! | `health` | Collects the cluster's issues, and summarizes its health in one sentence. |
+//! | `inline` | Tells whether Arctic carries the traffic between two inline servers. |
 //! | `dom`, `format`, `parts`, `chart` | Provide a virtual DOM, formatting, and components that several pages use. |
 //! | all other scripts | Each implements one page. |
 
@@ -26,8 +27,8 @@ pub(crate) const INDEX: &str = "index.html";
 
 const FILES: &[File] = files! {
     "index.html" "style.css" "icon.svg" "app.js" "audit.js" "chart.js" "cluster.js" "doctor.js" "dom.js" "events.js"
-    "explain.js" "flows.js" "format.js" "health.js" "live.js" "login.js" "overview.js" "parts.js" "peers.js"
-    "perf.js" "services.js" "session.js" "sites.js" "topology.js" "usage.js"
+    "explain.js" "flows.js" "format.js" "health.js" "inline.js" "live.js" "login.js" "overview.js" "parts.js"
+    "peers.js" "perf.js" "services.js" "session.js" "sites.js" "topology.js" "usage.js"
 };
 
 pub(crate) fn file(name: &str) -> Option<&'static File> {
@@ -65,6 +66,15 @@ mod tests {
                     assert!(listed.contains(wanted), "{name} loads {wanted}");
                 }
             }
+        }
+    }
+
+    // accepts: 128-3
+    #[test]
+    fn every_type_of_event_has_a_sentence() {
+        let script = file("events.js").unwrap().text;
+        for kind in arctic_node::EVENT_TYPES {
+            assert!(script.contains(&format!("\n    \"{kind}\": (")), "events.js has no sentence for {kind}");
         }
     }
 

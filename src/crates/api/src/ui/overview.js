@@ -1,12 +1,12 @@
 // The Overview page: the cluster's health, its issues, its traffic and recent events.
 
 import { h } from "./dom.js";
-import { describeEvent, isMainEvent } from "./events.js";
+import { describeEvent, isMainEvent, noEvents } from "./events.js";
 import { clock, count, date, names, rate } from "./format.js";
 import { headline, isActive, issues, lastHeard } from "./health.js";
-import { fixAdvice, head, mark, quiet, section, state, verdict } from "./parts.js";
+import { fixAdvice, head, loadError, mark, quiet, section, state, verdict, waiting } from "./parts.js";
 import { link, trafficCharts } from "./peers.js";
-import { call } from "./session.js";
+import { call, grants } from "./session.js";
 
 const ISSUES_MAX = 12;
 
@@ -30,7 +30,8 @@ function facts(cluster) {
         "dl",
         { class: "facts" },
         fact("Peers", `${healthy.length} of ${peers.length}`, "healthy"),
-        fact("Services", `${active.length} of ${services.length}`, paused ? `active, ${paused} paused` : "active"),
+        cluster.hasServices &&
+            fact("Services", `${active.length} of ${services.length}`, paused ? `active, ${paused} paused` : "active"),
         uplinks.length > 0 &&
             fact(`Uplinks of ${where}`, `${uplinks.filter(Boolean).length} of ${uplinks.length}`, "working"),
         last && fact("Throughput", rate(last.toTarget + last.toSource), count(open, "connection")),
@@ -38,11 +39,20 @@ function facts(cluster) {
     );
 }
 
-function issue({ level, text, fix, host }) {
+/** Shows the cluster's health in one sentence, as far as the dashboard knows it. */
+function health(cluster, found) {
+    if (cluster.isStale) return verdict("none", "The current state of the cluster is unknown.");
+    const { level, text } = headline(cluster, found);
+    // Bad news holds whatever the services turn out to be.
+    if (level !== "bad" && grants("services.read") && !cluster.hasServices) return waiting();
+    return verdict(level, text);
+}
+
+function issue({ level, text, fix, host, place }) {
     const age = lastHeard(host) && h("span", { class: "quiet" }, ` (${lastHeard(host)})`);
     const line = h("p", null, host && [link(host), ": "], text, age);
     // With many hosts down, the advice for each would fill the page. The host's own page has it.
-    const advice = fix && host?.reachable !== false && fixAdvice(fix);
+    const advice = fix && host?.reachable !== false && fixAdvice(fix, place);
     return h("li", { key: `${host?.id} ${text}` }, mark(level), h("div", null, line, advice));
 }
 
@@ -50,13 +60,15 @@ export default {
     title: "Overview",
     every: 15_000,
     load: async () => (await call("v1/history")).intervals,
-    view({ cluster, loaded }) {
+    view({ cluster, live, loaded }) {
         const found = issues(cluster);
-        const { level, text } = headline(cluster, found);
+        const events = cluster.events.filter(isMainEvent);
+        const traffic = `Traffic of ${cluster.own?.name} with all peers`;
         return [
             head("Overview", "arctic status"),
-            verdict(level, text),
+            health(cluster, found),
             facts(cluster),
+            !grants("services.read") && quiet("Services are left out, because your session lacks the services.read scope."),
             found.length > 0 &&
                 section(
                     "Needs attention",
@@ -67,16 +79,19 @@ export default {
                             h("a", { href: "#/peers" }, "All peers"),
                         ),
                 ),
-            loaded.value?.length > 0 &&
-                section("Traffic of this host with all peers", trafficCharts(cluster.wireSamples, loaded.value)),
+            (loaded.error || loaded.value?.length > 0) &&
+                section(
+                    traffic,
+                    loadError(loaded),
+                    loaded.value?.length > 0 && trafficCharts(cluster.wireSamples, loaded.value),
+                ),
             section(
                 "Recent events",
-                cluster.events.length === 0 && quiet("There are no events yet."),
+                events.length === 0 && noEvents(live),
                 h(
                     "ol",
                     { class: "recent-events" },
-                    cluster.events
-                        .filter(isMainEvent)
+                    events
                         .slice(0, 6)
                         .map((event) =>
                             h(

@@ -1,7 +1,7 @@
 // Components that several pages use.
 
 import { h } from "./dom.js";
-import { capitalized, quoted } from "./format.js";
+import { aboutHost, capitalized, clock, quoted } from "./format.js";
 
 /** The longest name or word, in characters, that is kept on one line. A longer one might not fit on a phone. */
 const UNBROKEN_MAX = 32;
@@ -41,8 +41,28 @@ export const code = (text) =>
         text.split(" ").map((word, i) => [i > 0 && " ", unbroken(word)]),
     );
 
-/** Shows how to fix a finding. A fix that starts with a capital letter is a sentence, and any other fix is a command. */
-export const fixAdvice = (fix) => (/^[A-Z]/.test(fix) ? h("p", { class: "quiet" }, fix) : code(fix));
+/**
+ * Shows how to fix a finding, and on which host if `host` has reported it. A fix that starts with a capital letter is a
+ * sentence, and any other fix is a command.
+ */
+export function fixAdvice(fix, host = null) {
+    if (!/^[A-Z]/.test(fix)) return [host && !fix.includes(" --peer ") && quiet(`Run on ${host}:`), code(fix)];
+    const text = host ? aboutHost(fix, host) : fix;
+    // A sentence that names a place, such as "Run `arctic up` on tokyo", needs no second one.
+    return quiet(host && text === fix && !/\b[Oo]n [^ `]+[.,]/.test(fix) && `On ${host}: `, withCode(text));
+}
+
+/** Shows a text in which backticks mark commands. */
+export const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part));
+
+/** Shows why `host` does not take an offer. The agent may end the reason with "Fix:" and a command for that host. */
+export function offerReason(reason, host) {
+    const [cause, fix] = reason.split(" Fix: ");
+    return [withCode(aboutHost(capitalized(cause), host)), fix && [` Run on ${host}: `, h("code", null, fix)]];
+}
+
+/** Returns the name of the peer whose data a page with a `peerHead` shows. */
+export const shownHost = ({ cluster, query }) => cluster.peerName(query.get("peer") ?? cluster.own?.id);
 
 /** Returns a page header with the title, the page's controls, and the command `line` that prints the same data. */
 export function head(title, line, ...controls) {
@@ -173,8 +193,12 @@ export const address = (text) =>
 
 export const waiting = (text = "Loading…") => h("p", { class: "waiting", role: "status" }, text);
 
+/** Returns the error if a page's data failed to load, with the age of any data that the page still shows. */
+export const loadError = ({ value, error, at }) =>
+    error && [errorMessage(error), value && quiet(`The data below is from ${clock(at)}, and may no longer hold.`)];
+
 /** Returns the error if a page's data failed to load, a progress message while it is loading, and otherwise nothing. */
-export const placeholder = ({ value, error }, text) => (error ? errorMessage(error) : !value && waiting(text));
+export const placeholder = (loaded, text) => loadError(loaded) || (!loaded.value && waiting(text));
 
 /** Shows an error from the API. */
 export function errorMessage(e) {

@@ -2,8 +2,8 @@
 
 import { chart, liveChart } from "./chart.js";
 import { h } from "./dom.js";
-import { ago, bytes, clock, count, loss, rate, roundTrip } from "./format.js";
-import { SEVERITY_LEVELS, alerts, backupOf, backupSentence, lastHeard } from "./health.js";
+import { aboutHost, ago, bytes, clock, count, loss, rate, roundTrip } from "./format.js";
+import { SEVERITY_LEVELS, alerts, backupOf, backupSentence, lastHeard, placeOfFix } from "./health.js";
 import {
     address,
     command,
@@ -12,6 +12,7 @@ import {
     fixAdvice,
     gauge,
     head,
+    loadError,
     mark,
     placeholder,
     quiet,
@@ -158,12 +159,17 @@ function uplinkTable(host, figures) {
 /** Shows what a host has reported about itself, with the `figures` of its uplinks if they could be fetched. */
 function report(host, figures) {
     const age = lastHeard(host) ? ` (${lastHeard(host)})` : "";
-    const problem = ({ severity, cause, fix }) =>
-        h("li", { key: cause }, mark(SEVERITY_LEVELS[severity]), h("div", null, h("p", null, cause), fixAdvice(fix)));
+    const problem = (one) =>
+        h(
+            "li",
+            { key: one.cause },
+            mark(SEVERITY_LEVELS[one.severity]),
+            h("div", null, h("p", null, aboutHost(one.cause, host.name)), fixAdvice(one.fix, placeOfFix(host, one))),
+        );
     const list = (title, all) => all.length > 0 && section(title, h("ul", { class: "issues" }, all.map(problem)));
     return [
-        host.as_of === null && quiet("This host has not reported its problems and uplinks to this agent."),
-        host.on_reserve && quiet("Only the reserve of an exhausted uplink connects this host, so it carries no services."),
+        host.as_of === null && quiet(`${host.name} has not reported its problems and uplinks to this agent.`),
+        host.on_reserve && quiet(`Only the reserve of an exhausted uplink connects ${host.name}, so it carries no services.`),
         list(`Problems${age}`, alerts(host)),
         host.uplinks.length > 0 && section(`Uplinks${age}`, uplinkTable(host, figures)),
         list("Advice", host.problems.filter(({ severity }) => severity === "advice")),
@@ -200,7 +206,7 @@ function details({ cluster, path, loaded }) {
     const peer = cluster.peers.find((peer) => peer.id === path[1]);
     const back = h("p", { class: "back" }, h("a", { href: "#/peers" }, "All peers"));
     if (!peer) return [back, head("Peer", null), h("p", null, mark("none"), " This peer is not in the cluster.")];
-    const [host, figures] = [cluster.hosts.get(peer.id), loaded.value?.uplinks];
+    const [host, figures] = [cluster.hosts.get(peer.id), loaded.error ? undefined : loaded.value?.uplinks];
     const reported = host && report(host, figures);
     const backup = !cluster.isDown(peer.id) && backupVerdict(host, figures);
     if (peer.is_local) return [back, head(peer.name, "arctic doctor"), backup, reported];
@@ -335,7 +341,12 @@ export default {
                     "A cluster needs at least two peers to carry traffic. To invite another host, run:",
                     "arctic peers invite",
                 ),
-            uplinks.length > 0 && section("Uplinks of this host", table("Uplinks", UPLINK_COLUMNS, uplinks)),
+            (page.loaded.error || uplinks.length > 0) &&
+                section(
+                    `Uplinks of ${cluster.own?.name}`,
+                    loadError(page.loaded),
+                    uplinks.length > 0 && table("Uplinks", UPLINK_COLUMNS, uplinks),
+                ),
             matrix.length > 2 &&
                 matrix.length <= MATRIX_MAX &&
                 section(

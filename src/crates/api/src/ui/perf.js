@@ -1,7 +1,8 @@
 // The Speed test page: the throughput to a peer with and without Arctic.
 
 import { h } from "./dom.js";
-import { asSentence, rate, roundTrip } from "./format.js";
+import { asSentence, clock, rate, roundTrip } from "./format.js";
+import { isActive } from "./health.js";
 import { command, empty, errorMessage, head, quiet, table, verdict, waiting } from "./parts.js";
 import { call } from "./session.js";
 
@@ -10,6 +11,13 @@ const LEVELS = { faster: "ok", same: "none", slower: "warn" };
 /** The latest speed test of each session, keyed by the session's `Cluster`. */
 const runs = new WeakMap();
 
+/** Returns whether any service carries traffic between this host and a peer, or null if that is not known. */
+function isCarried(cluster, peer) {
+    if (!cluster.hasServices || cluster.isStale) return null;
+    const ends = (service) => [service.source_peer_id, service.current_target_peer_id ?? service.target_peer_id];
+    return cluster.services.some((one) => isActive(one) && [cluster.own?.id, peer].every((id) => ends(one).includes(id)));
+}
+
 async function measure(cluster, peer, reverse, redraw) {
     const run = { peer, reverse };
     runs.set(cluster, run);
@@ -17,6 +25,8 @@ async function measure(cluster, peer, reverse, redraw) {
     const options = { json: { compare: true, reverse }, timeoutMs: TIMEOUT_MS };
     try {
         run.found = await call(`v1/peers/${encodeURIComponent(peer)}/perf`, options);
+        run.at = Date.now();
+        run.isCarried = isCarried(cluster, peer);
     } catch (e) {
         run.error = e;
     }
@@ -52,16 +62,19 @@ function bar(result, top, message) {
     );
 }
 
-function results(found) {
+function results({ found, at, isCarried }) {
+    const inUse = isCarried ? found.transports_in_use : [];
     const top = Math.max(1, ...found.ways.map((result) => result.mbps ?? 0));
     const retransmitted = ({ segments, retransmits }) =>
         segments ? `${((100 * retransmits) / segments).toFixed(1)} %` : "unknown";
     return [
         found.message && conclusion(found),
+        isCarried === false &&
+            h("p", null, `No service carried traffic with ${found.peer_name} during this test, so it shows what Arctic would do.`),
         table(
             "Throughput of each kind of connection",
             [
-                { name: "Connection", cell: (result) => name(result, found.transports_in_use ?? []) },
+                { name: "Connection", cell: (result) => name(result, inUse) },
                 { name: "Throughput", class: "wide", cell: (result) => bar(result, top, found.message) },
                 { name: "Retransmits", class: "figure", cell: retransmitted },
                 { name: "RTT under load", class: "figure", cell: (result) => roundTrip(result.rtt_loaded_ms) },
@@ -69,7 +82,7 @@ function results(found) {
             found.ways,
             (result) => `${result.way} ${result.congestion} ${result.large_buffers}`,
         ),
-        quiet(`RTT of the idle path: ${roundTrip(found.rtt_idle_ms)}.`),
+        quiet(`The test ended at ${clock(at)}. RTT of the idle path: ${roundTrip(found.rtt_idle_ms)}.`),
     ];
 }
 
@@ -82,9 +95,10 @@ export default {
             const text = "A speed test needs a second peer. To invite another host, run:";
             return [head(this.title, null), empty(text, "arctic peers invite")];
         }
-        const peer = others.find((peer) => peer.id === query.get("peer")) ?? others[0];
-        const reverse = query.get("to") === "peer";
+        // The link in the menu has no parameters, and leads back to the latest test.
         const run = runs.get(cluster);
+        const peer = others.find((peer) => peer.id === (query.get("peer") ?? run?.peer)) ?? others[0];
+        const reverse = query.has("to") ? query.get("to") === "peer" : Boolean(run?.reverse);
         const isRunning = run && !run.found && !run.error;
         const isShown = run && run.peer === peer.id && run.reverse === reverse;
         const submit = (event) => {
@@ -114,15 +128,15 @@ export default {
                     (id) => go({ peer: id }),
                     others.map((peer) => [peer.id, peer.name]),
                 ),
-                choice("Direction", reverse ? "peer" : "", (to) => go({ to }), [
-                    ["", "Download from the peer"],
+                choice("Direction", reverse ? "peer" : "here", (to) => go({ to }), [
+                    ["here", "Download from the peer"],
                     ["peer", "Upload to the peer"],
                 ]),
                 h("button", { disabled: isRunning }, "Start test"),
             ),
-            isRunning && waiting("Measuring each kind of connection for 5 seconds…"),
+            isRunning && waiting("Measuring each kind of connection for a few seconds…"),
             isShown && run.error && errorMessage(run.error),
-            isShown && run.found && results(run.found),
+            isShown && run.found && results(run),
         ];
     },
 };

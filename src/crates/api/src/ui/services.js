@@ -2,7 +2,7 @@
 
 import { throughputChart } from "./chart.js";
 import { h } from "./dom.js";
-import { bytes, clock, count, number, rate } from "./format.js";
+import { aboutHost, bytes, clock, count, number, rate } from "./format.js";
 import { failure, isActive } from "./health.js";
 import {
     choice,
@@ -12,6 +12,7 @@ import {
     gauge,
     head,
     mark,
+    offerReason,
     placeholder,
     quiet,
     search,
@@ -43,10 +44,14 @@ function condition(service) {
         return [state("unknown"), h("small", null, `${service.source_peer_name} is not responding`)];
     }
     if (service.paused) return state("paused");
+    if (service.inline?.isCarried === false) {
+        return [state("in clear", "warn"), h("small", null, offerReason(service.inline.reason, service.inline.host))];
+    }
     if (service.areTargetsDown) {
         return [state("inactive"), h("small", null, `${service.target_peer_name} is not responding`)];
     }
-    if (failed) return [state("failed"), h("small", null, failed.message)];
+    if (failed) return [state("failed"), h("small", null, aboutHost(failed.message, failed.peer))];
+    if (service.inline?.isCarried === null) return [state("unknown"), h("small", null, "Neither server has been asked.")];
     return service.state !== "active" ? state(service.state) : state(pending ? "pending" : "active");
 }
 
@@ -89,7 +94,7 @@ function list(page) {
         ),
         cluster.services.length === 0 &&
             empty(
-                "There are no services yet. To create a service and its first route, run:",
+                "There are no services yet. Inline servers get theirs by themselves. To route a network through a peer, run:",
                 "arctic routes add NETWORK --via PEER",
             ),
         cluster.services.length > 0 && sorted.length === 0 && empty(`No service matches “${query.get("find")}”.`),
@@ -103,7 +108,7 @@ function list(page) {
                     },
                     { name: "Source peer", cell: (service) => service.source_peer_name ?? "a removed peer" },
                     { name: "Target peer", cell: (service) => target(service, cluster) },
-                    { name: "State", cell: condition },
+                    { name: "State", class: "long", cell: condition },
                     isMeasured && { name: "To target", class: "figure", cell: flow("target") },
                     isMeasured && { name: "To source", class: "figure", cell: flow("source") },
                     { name: "Limit", class: "figure", cell: limit },
@@ -121,11 +126,22 @@ function list(page) {
         sorted.length > 0 &&
             !isMeasured &&
             quiet(
-                "No traffic statistics are available. The source peers are not responding.",
+                "No traffic statistics are available, because the source peers do not respond or are on metered uplinks.",
             ),
         sorted.length > SHOWN_MAX &&
             quiet(`Showing the first ${SHOWN_MAX} of ${count(sorted.length, "service")}. Search to find the others.`),
     ];
+}
+
+function noRoutes(service) {
+    if (service.inline) {
+        const servers = `${service.source_peer_name} and ${service.target_peer_name}`;
+        return empty(`This service needs no route, because ${servers} are inline servers. To list their addresses, run:`, "arctic sites list");
+    }
+    return empty(
+        "This service has no routes, so it carries no traffic. To add a route, run:",
+        command("routes", "add", "--service", service.name, "--dest-cidr", "CIDR"),
+    );
 }
 
 function details(service, { cluster, loaded }) {
@@ -185,7 +201,7 @@ function details(service, { cluster, loaded }) {
                     { name: "Component", cell: (c) => c.reconciler },
                     { name: "Peer", cell: (c) => c.peer },
                     { name: "State", cell: (c) => state(c.status) },
-                    { name: "Message", class: "long", cell: (c) => c.message },
+                    { name: "Message", class: "long", cell: (c) => aboutHost(c.message, c.peer) },
                     { name: "Since", class: "time", cell: (c) => clock(c.at) },
                 ],
                 service.conditions,
@@ -195,11 +211,7 @@ function details(service, { cluster, loaded }) {
         section(
             "Routes",
             placeholder(loaded),
-            routes?.length === 0 &&
-                empty(
-                    "This service has no routes, so it carries no traffic. To add a route, run:",
-                    command("routes", "add", "--service", service.name, "--dest-cidr", "CIDR"),
-                ),
+            routes?.length === 0 && noRoutes(service),
             routes?.length > 0 &&
                 table(
                     "Routes, most preferred first",
@@ -225,15 +237,16 @@ export default {
     load: async ({ path }) => (path[1] ? call(`v1/services/${encodeURIComponent(path[1])}`) : null),
     view(page) {
         const { cluster, path } = page;
+        if (!cluster.hasServices) return [head(this.title, null), waiting()];
         if (!path[1]) return list(page);
         const service = cluster.services.find((service) => service.id === path[1]);
         if (service) return details(service, page);
         return [
             h("p", { class: "back" }, h("a", { href: "#/services" }, "All services")),
             head("Service", null),
-            page.loaded.value || !page.loaded.error
-                ? waiting()
-                : h("p", null, mark("none"), " This service does not exist. It may have been deleted."),
+            page.loaded.error?.status === 404
+                ? h("p", null, mark("none"), " This service does not exist. It may have been deleted.")
+                : placeholder({ error: page.loaded.error }),
         ];
     },
 };

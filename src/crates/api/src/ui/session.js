@@ -18,7 +18,10 @@ export class ApiError extends Error {
     }
 }
 
-/** `{token, scopes}` while a user is signed in. After a sign-in with a credential, also `{id, secret, expiresAt}`. */
+/**
+ * `{token, scopes}` while a user is signed in. After a sign-in with a credential, also `{id, secret, expiresAt}`, and after a
+ * renewal the `replaced` token, which stays valid for a little longer.
+ */
 let session = null;
 let renewal = null;
 /** How many milliseconds the agent's clock is ahead of the browser's. */
@@ -43,8 +46,22 @@ function setSession(next) {
     }
 }
 
-export function signOut() {
+const claimsOf = (token) => JSON.parse(atob(token.split(".")[1].replaceAll("-", "+").replaceAll("_", "/")));
+
+/** Forgets the session in this tab only. */
+export function forgetSession() {
     setSession(null);
+}
+
+/** Forgets the session at once, and revokes its tokens, so that it also ends in other tabs and for whoever has its link. */
+export async function signOut() {
+    const { token, replaced } = session;
+    forgetSession();
+    // The current token authorizes both requests, so it goes last.
+    for (const one of [replaced, token].filter(Boolean)) {
+        const headers = { authorization: `Bearer ${token}` };
+        await send(`v1/oauth/tokens/${claimsOf(one).jti}`, { method: "DELETE", headers, keepalive: true });
+    }
 }
 
 export async function signIn(id, secret) {
@@ -55,8 +72,7 @@ export async function signIn(id, secret) {
 export function signInWithToken(token) {
     if (!/^[\w-]+\.[\w-]+\.[\w-]+$/.test(token)) return false;
     try {
-        const claims = JSON.parse(atob(token.split(".")[1].replaceAll("-", "+").replaceAll("_", "/")));
-        setSession({ token, scopes: claims.scope.split(" ") });
+        setSession({ token, scopes: claimsOf(token).scope.split(" ") });
         return true;
     } catch {
         return false;
@@ -74,16 +90,23 @@ export function resumeSession() {
 
 async function requestToken(id, secret) {
     const form = new URLSearchParams({ grant_type: "client_credentials", client_id: id, client_secret: secret });
-    const granted = await (await send("v1/oauth/token", { method: "POST", body: form })).json();
+    // Without this header, a wrong secret gets a Basic challenge, for which the browser holds the response back.
+    const headers = { "x-requested-with": "fetch" };
+    const granted = await (await send("v1/oauth/token", { method: "POST", headers, body: form })).json();
     const expiresAt = Date.now() + granted.expires_in * 1000;
     return { id, secret, expiresAt, token: granted.access_token, scopes: granted.scope.split(" ") };
 }
 
 async function renew() {
     const old = session;
-    const renewed = await requestToken(old.id, old.secret);
-    // The user may have signed out while the request was in flight.
-    if (session === old) setSession(renewed);
+    try {
+        const renewed = await requestToken(old.id, old.secret);
+        // The user may have signed out while the request was in flight.
+        if (session === old) setSession({ ...renewed, replaced: old.token });
+    } catch (e) {
+        // The old token serves until it expires, and the next request tries again.
+        if (e.status === 401 || Date.now() >= old.expiresAt) throw e;
+    }
 }
 
 /** Returns a signal that aborts when either argument does. Either may be absent. Firefox before 124 cannot combine signals. */

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { count, loss, rate, roundTrip } from "./format.js";
 import { SEVERITY_LEVELS, alerts, backupOf } from "./health.js";
-import { errorMessage, head, mark, peerHead, quiet, table, unbroken } from "./parts.js";
+import { head, loadError, mark, peerHead, quiet, table, unbroken } from "./parts.js";
 import { link as peerLink, pathOf, relayOf, viewOf } from "./peers.js";
 import { totalRate } from "./services.js";
 import { call } from "./session.js";
@@ -235,8 +235,8 @@ export default {
         const measured = (value, format) => (value === null ? h("span", { class: "quiet" }, "–") : format(value));
         const worstFirst = [...edges].sort((a, b) => rank(b) - rank(a));
         return [
-            isMesh ? head("Topology", "arctic cluster status") : peerHead(page, "Topology", ["peers", "list"]),
-            loaded.error && errorMessage(loaded.error),
+            isMesh ? head("Topology", "arctic peers list") : peerHead(page, "Topology", ["peers", "list"]),
+            loadError(loaded),
             nodes.length <= MAP_MAX[isWide] ? map(cluster, nodes, edges, isMesh, width) : tiles(cluster, nodes[0], edges),
             cluster.peers.length > NODES_MAX &&
                 quiet(`Showing the first ${NODES_MAX} of ${cluster.peers.length} peers.`),
@@ -249,8 +249,8 @@ export default {
                         { name: "RTT", cell: ({ level, text }) => [mark(level), " ", text] },
                         { name: "Loss", class: "figure", cell: ({ lossPercent }) => measured(lossPercent, loss) },
                         { name: "Delay under load", class: "figure", cell: ({ delay }) => measured(delay, roundTrip) },
-                        { name: "Services", class: "figure", cell: ({ services }) => services.length },
-                        {
+                        cluster.hasServices && { name: "Services", class: "figure", cell: ({ services }) => services.length },
+                        cluster.hasServices && {
                             name: "Throughput",
                             class: "figure",
                             cell: ({ services, throughput }) =>
@@ -258,7 +258,7 @@ export default {
                                     ? rate(throughput)
                                     : h("span", { class: "quiet" }, services.length ? "unknown" : "none"),
                         },
-                    ],
+                    ].filter(Boolean),
                     worstFirst,
                     ({ key }) => key,
                 ),

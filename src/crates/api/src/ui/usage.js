@@ -3,7 +3,7 @@
 
 import { h } from "./dom.js";
 import { bytes, capitalized } from "./format.js";
-import { address, choice, empty, gauge, peerHead, placeholder, quiet, table, unbroken } from "./parts.js";
+import { address, choice, empty, gauge, peerHead, placeholder, quiet, shownHost, table, unbroken } from "./parts.js";
 import { call, now } from "./session.js";
 
 /**
@@ -23,7 +23,7 @@ import { call, now } from "./session.js";
  * @property {import("./cluster.js").Cluster} cluster
  * @property {URLSearchParams} query
  * @property {(changes: Changes) => void} go
- * @property {{value: ?{has_clients: boolean, total_bytes: number, rows: Row[]}, error: ?Error}} loaded
+ * @property {{value: ?{has_clients: boolean, total_bytes: number, rows: Row[]}, at: ?number, error: ?Error}} loaded
  *
  * @typedef {Record<string, string>} Changes New values of query parameters. An empty value removes the parameter.
  */
@@ -170,7 +170,7 @@ export default {
             ),
             placeholder(loaded),
             report?.has_clients === false &&
-                quiet("This host does not record clients and destinations, because USAGE_CLIENTS is off."),
+                quiet(`${shownHost(page)} does not record clients and destinations, because USAGE_CLIENTS is off.`),
             report?.rows.length === 0 && empty("No matching traffic was recorded in this period."),
             report &&
                 report.rows.length > 0 && [
