@@ -1,4 +1,4 @@
-"""Tests the dashboard in a browser against three real agents. scripts/ui-check runs this file in private namespaces."""
+"""Tests the dashboard in a browser against real agents. scripts/ui-check runs this file in private namespaces."""
 
 import argparse
 import json
@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -23,6 +24,12 @@ BASE = f"http://{HOSTS['london']}:8080"
 SERVER = "10.73.2.9"
 SERVICE = "london-to-tokyo"
 OPEN_FLOWS = 60
+# Its queue holds all idle clients, because a busy machine accepts them late.
+WEB_SERVER = f"""
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+ThreadingHTTPServer.request_queue_size = {2 * OPEN_FLOWS}
+ThreadingHTTPServer(("{SERVER}", 443), SimpleHTTPRequestHandler).serve_forever()
+"""
 IDLE_CLIENTS = f"""
 import socket
 clients = [socket.create_connection(("{SERVER}", 443)) for _ in range({OPEN_FLOWS})]
@@ -30,6 +37,27 @@ for client in clients:
     client.send(b"G")
 print("open", flush=True)
 input()
+"""
+INLINE_FLOWS = 3
+ECHO_SERVER = """
+import socketserver
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self):
+        while data := self.request.recv(100):
+            self.request.send(data)
+server = socketserver.ThreadingTCPServer(("", 443), Echo)
+print("listening", flush=True)
+server.serve_forever()
+"""
+BUSY_CLIENTS = f"""
+import socket, time
+clients = [socket.create_connection(("{HOSTS['tokyo']}", 443)) for _ in range({INLINE_FLOWS})]
+print("open", flush=True)
+while True:
+    for client in clients:
+        client.send(b"G")
+        client.recv(1)
+    time.sleep(0.5)
 """
 # The peer name of the host oslo. It would run a script if the dashboard parsed names as HTML.
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -55,6 +83,20 @@ SCREENS_MAX = 3
 # The dashboard polls every 3 s and waits 4 s for a peer. On a busy machine, it polls less often.
 FAULT_SHOWS_WITHIN_S = 30
 TIMEOUT_S = 60
+# Records every claim of emptiness that the page ever draws, however briefly.
+WATCH_CLAIMS = """
+window.claims = new Set();
+new MutationObserver(() => {
+    const claim = document.body?.textContent.match(/There are no [a-z]+ yet|0 of 0|No traffic statistics|FORBIDDEN/);
+    if (claim) window.claims.add(claim[0]);
+}).observe(document, { subtree: true, childList: true, characterData: true });
+"""
+# Keeps the events and the responses of other peers from ever arriving.
+HOLD_LATE_RESPONSES = """
+const send = window.fetch;
+window.fetch = (url, options) =>
+    options.isStream || options.headers?.["x-arctic-target-peer"] ? new Promise(() => {}) : send(url, options);
+"""
 # Returns the words on the page that are split across lines. A break after a hyphen, slash or colon does not count.
 BROKEN_WORDS = """() => {
     const broken = [];
@@ -100,31 +142,25 @@ def until(what, condition, within_s=TIMEOUT_S):
 
 
 class World:
-    """Three hosts on one switch, each with an agent. tokyo and oslo cannot reach each other, so london relays for them."""
+    """Hosts on one switch, each with an agent."""
 
-    def __init__(self, binaries, work):
+    def __init__(self, binaries, work, hosts):
         self.binaries, self.work, self.agents, self.processes = binaries, work, {}, []
-        run("mount", "--make-rprivate", "/")
-        Path("/run/netns").mkdir(exist_ok=True)
-        run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
-        run("ip", "link", "set", "lo", "up")
         run("ip", "link", "add", "switch", "type", "bridge")
         run("ip", "address", "add", "10.72.0.254/24", "dev", "switch")
         run("ip", "link", "set", "switch", "up")
-        for host, address in HOSTS.items():
+        for host in hosts:
             run("ip", "netns", "add", host)
             run("ip", "link", "add", host, "type", "veth", "peer", "name", "eth0", "netns", host)
             run("ip", "link", "set", host, "master", "switch", "up")
             for words in (
                 ["link", "set", "lo", "up"],
-                ["address", "add", f"{address}/24", "dev", "eth0"],
+                ["address", "add", f"{HOSTS[host]}/24", "dev", "eth0"],
                 ["link", "set", "eth0", "up"],
                 ["route", "add", "default", "via", "10.72.0.254"],
             ):
                 run("ip", "-n", host, *words)
             self.start(host)
-        for host, other in (("tokyo", "oslo"), ("oslo", "tokyo")):
-            run("ip", "-n", host, "route", "add", "unreachable", HOSTS[other])
 
     def start(self, host):
         home = self.work / host
@@ -152,26 +188,63 @@ class World:
 
     def cli(self, host, *words):
         env = {**os.environ, "XDG_CONFIG_HOME": str(self.work / host), "XDG_CACHE_HOME": str(self.work / host)}
-        return run("ip", "netns", "exec", host, self.binaries / "arctic", *words, env=env, stderr=subprocess.DEVNULL)
+        try:
+            return run("ip", "netns", "exec", host, self.binaries / "arctic", *words, env=env, stderr=subprocess.PIPE)
+        except subprocess.CalledProcessError as error:
+            raise SystemExit(f"`arctic {' '.join(words)}` failed on {host}: {error.stderr}") from None
 
     def spawn(self, host, *words, **options):
         """Starts a process on `host` that runs until `shut_down`."""
         self.processes.append(subprocess.Popen(["ip", "netns", "exec", host, *words], **options))
         return self.processes[-1]
 
-    def form_cluster(self):
+    def found_cluster(self, *flags):
         license_file = self.work / "license.json"
         terms = "--max-nodes 5 --max-services 20 --features * --days 365 --key .vendor/vendor.key".split()
         run(self.binaries / "arctic-license", "issue", *terms, "--out", license_file)
-        self.cli("london", "up", "--name", "london", "--license-file", str(license_file))
+        self.cli("london", "up", "--name", "london", "--license-file", str(license_file), *flags)
+
+    def join(self, host, name, *flags):
+        invitation = json.loads(self.cli("london", "peers", "invite", "-j"))["invitation"]
+        self.cli(host, "up", "--name", name, "--join", invitation, *flags)
+
+    def form_inline_pair(self):
+        """Makes london and tokyo inline servers, and opens connections that travel between them as packets."""
+        self.found_cluster("--inline")
+        self.join("tokyo", "tokyo", "--inline")
+        self.cli("london", "sites", "update", "--no-short-cut")
+        self.wait_until_carried()
+        server = HOSTS["tokyo"]
+        self.spawn("tokyo", sys.executable, "-c", ECHO_SERVER, stdout=subprocess.PIPE).stdout.readline()
+        self.spawn("london", sys.executable, "-c", BUSY_CLIENTS, stdout=subprocess.PIPE).stdout.readline()
+        until("the flows are listed", lambda: self.cli("london", "flows", "-j").count(f"{server}:443") >= INLINE_FLOWS)
+
+    def wait_until_carried(self):
+        def is_carried(host):
+            return any(offer["status"] == "routed" for offer in self.get(host, "/v1/sites")["offers"])
+
+        until("the inline traffic is carried", lambda: all(map(is_carried, self.agents)))
+
+    def get(self, host, path):
+        return json.loads(self.cli(host, "api", "GET", path))
+
+    def peer_id(self, name):
+        return next(peer["id"] for peer in self.get("london", "/v1/peers")["peers"] if peer["name"] == name)
+
+    def form_cluster(self):
+        """Makes three gateways. tokyo and oslo cannot reach each other, so london relays for them."""
+        for host, other in (("tokyo", "oslo"), ("oslo", "tokyo")):
+            run("ip", "-n", host, "route", "add", "unreachable", HOSTS[other])
+        self.found_cluster()
         for host, name in (("tokyo", "tokyo"), ("oslo", MARKUP)):
-            invitation = json.loads(self.cli("london", "peers", "invite", "-j"))["invitation"]
-            self.cli(host, "up", "--name", name, "--join", invitation)
+            self.join(host, name)
         self.cli("london", "routes", "add", "10.73.2.0/24", "--via", "tokyo", "--wait")
         self.cli("london", "uplinks", "add", "eth0", "--allowance", "20GB")
         self.cli("tokyo", "sites", "advertise", "10.73.9.0/24")
-        token = str(self.work / "london" / "recovery.token")
-        self.cli("london", "policy", "allow", "--from", "tokyo", "--ports", "tcp/22", "--recovery-token-file", token)
+        # Without a policy, tokyo would deliver only to the network that it offers.
+        for host, rule in (("london", "--from tokyo --ports tcp/22"), ("tokyo", "--from london")):
+            token = str(self.work / host / "recovery.token")
+            self.cli(host, "policy", "allow", *rule.split(), "--recovery-token-file", token)
 
     def create_credential(self, scopes, description):
         """Returns the client ID and the secret of a new credential."""
@@ -201,7 +274,7 @@ class World:
         site = self.work / "site"
         site.mkdir()
         silent = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-        self.spawn("tokyo", sys.executable, "-m", "http.server", "443", "--bind", SERVER, cwd=site, **silent)
+        self.spawn("tokyo", sys.executable, "-c", WEB_SERVER, cwd=site, **silent)
 
         def succeeds(*words):
             return subprocess.run(["ip", "netns", "exec", "london", *words], check=False, **silent).returncode == 0
@@ -226,8 +299,12 @@ class World:
         for agent in self.agents.values():
             if agent.poll() is None:
                 agent.send_signal(signal.SIGTERM)
-        for agent in self.agents.values():
+        for host, agent in self.agents.items():
             agent.wait()
+            # The kernel removes a namespace's interfaces late, and the next setup needs their names.
+            subprocess.run(["ip", "link", "delete", host], check=False)
+            run("ip", "netns", "delete", host)
+        run("ip", "link", "delete", "switch")
 
 
 class Visitor:
@@ -244,7 +321,11 @@ class Visitor:
         self.page.on("request", lambda request: request.url.startswith(BASE) or report(f"a request to {request.url}"))
 
     def sign_in(self, client_id, secret):
-        """Signs in with the keyboard alone."""
+        self.submit_credential(client_id, secret)
+        self.page.wait_for_selector(".health")
+
+    def submit_credential(self, client_id, secret):
+        """Fills in the sign-in form with the keyboard alone."""
         self.page.goto(f"{BASE}/ui")
         # The form is drawn one frame after the page has loaded.
         self.page.wait_for_selector("form")
@@ -253,16 +334,22 @@ class Visitor:
         self.page.keyboard.press("Tab")
         self.page.keyboard.type(secret)
         self.page.keyboard.press("Enter")
-        self.page.wait_for_selector(".health")
 
     def open(self, name):
         self.page.evaluate("name => { location.hash = `#/${name}`; }", name)
         self.page.wait_for_selector(f"nav a[href='#/{re.match('[a-z]+', name)[0]}'][aria-current]", state="attached")
         self.page.wait_for_selector("main .waiting", state="detached")
 
+    def each_page(self):
+        """Opens one page after another, and yields its name and its content."""
+        for name in PAGES:
+            self.open(name)
+            yield name.split("?")[0], self.page.locator("main")
+
     def stored(self):
         """Returns everything that the page keeps in the browser's storage and cookies, as one string."""
-        return self.page.evaluate("[...Object.values(sessionStorage), ...Object.values(localStorage), document.cookie].join('')")
+        values = "[...Object.values(sessionStorage), ...Object.values(localStorage), document.cookie]"
+        return self.page.evaluate(f"{values}.join('')")
 
     def inspect(self, name):
         """Checks the accessibility and the layout of the open page, and saves a screenshot if requested."""
@@ -316,8 +403,8 @@ def check_every_page(browser, credential, viewport, scheme, shots):
     expect(page.locator(".facts")).to_contain_text(re.compile("To tokyo.*From tokyo"))
     visitor.inspect("peer")
     shown = {
-        "peers": [MARKUP, "Uplinks of this host", "eth0"],
-        "sites": ["10.73.9.0/24", "allow from tokyo ports tcp/22"],
+        "peers": [MARKUP, "Uplinks of london", "eth0"],
+        "sites": ["10.73.9.0/24", "allow from tokyo ports tcp/22", "Policy of london"],
         "flows": [f"{SERVER}:443", f"{SERVER}:444"],
     }
     for name, texts in shown.items():
@@ -492,6 +579,329 @@ def check_rejected_tokens(browser, world, shots):
     print("an expired or revoked token leads to the sign-in page")
 
 
+def status_with(token, host):
+    """Returns the HTTP status with which the agent of `host` responds to an access token."""
+    request = urllib.request.Request(f"http://{HOSTS[host]}:8080/v1/peers", headers={"Authorization": f"Bearer {token}"})
+    try:
+        with urllib.request.urlopen(request) as response:
+            return response.status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+# accepts: 128-3
+def check_wrong_secret(browser, world, credential):
+    visitor = Visitor(browser)
+    client_id, secret = credential
+    for wrong in ((client_id, secret[:-1] + ("B" if secret.endswith("A") else "A")), ("cli_unknown", secret)):
+        visitor.submit_credential(*wrong)
+        expect(visitor.page.get_by_role("alert")).to_contain_text("The client ID or the client secret is wrong")
+    visitor.sign_in(*credential)
+    visitor.finish(expected="status of 401")
+    print("a wrong ID or secret is called that")
+
+
+# accepts: 128-3
+def check_sign_out_ends_session(browser, world, credential):
+    link = world.sign_in_link()
+    leaving, other = Visitor(browser), Visitor(browser)
+    for visitor in (leaving, other):
+        visitor.page.goto(link)
+        visitor.page.wait_for_selector(".health")
+    token = link.split("#token=")[1]
+    request = urllib.request.Request(f"{BASE}/v1/events", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.urlopen(request) as events:
+        leaving.page.get_by_role("button", name="Sign out").click()
+        until("the token's event stream ends", lambda: leaving.page.title() and not events.readline())
+    expect(other.page.get_by_role("alert")).to_contain_text("has signed out")
+    leaving.page.goto(link)
+    expect(leaving.page.get_by_role("alert")).to_contain_text("has signed out")
+    until("tokyo rejects the token too", lambda: status_with(token, "tokyo") == 401)
+    # The command line has cached the same token, and must get a new one by itself.
+    world.cli("london", "peers", "list")
+
+    other.sign_in(*credential)
+    other.page.route("**/v1/oauth/tokens/*", lambda route: route.fulfill(status=502))
+    other.page.get_by_role("button", name="Sign out").click()
+    expect(other.page.get_by_role("alert")).to_contain_text("Only this tab has signed out.")
+    for visitor in (leaving, other):
+        visitor.finish(expected="Failed to load resource")
+    print("signing out ends the session in other tabs, for its link and on other peers, or says that it has not")
+
+
+# accepts: 128-3
+def check_renewed_token(browser, world, credential):
+    visitor = Visitor(browser)
+    page, tokens = visitor.page, []
+
+    def issue_short_lived(route):
+        granted = route.fetch().json()
+        tokens.append(granted["access_token"])
+        # The dashboard renews a token in its last two minutes.
+        route.fulfill(json={**granted, "expires_in": 123})
+
+    page.route("**/v1/oauth/token", issue_short_lived, times=1)
+    visitor.sign_in(*credential)
+    until("the token is renewed", lambda: visitor.stored() != tokens[0])
+    tokens.append(visitor.stored())
+    for _, content in visitor.each_page():
+        expect(content.locator(".error, .notice")).to_have_count(0)
+    page.get_by_role("button", name="Sign out").click()
+    until("both tokens are revoked", lambda: page.title() and all(status_with(one, "london") == 401 for one in tokens))
+
+    page.route("**/v1/oauth/token", issue_short_lived, times=1)
+    visitor.sign_in(*credential)
+    page.route("**/v1/oauth/token", lambda route: route.continue_(post_data=route.request.post_data + "x"))
+    expect(page.get_by_role("alert")).to_contain_text("The agent rejected your session")
+    visitor.finish(expected="status of 401")
+    print("every page works with a renewed token, and a secret that no longer works ends the session")
+
+
+# accepts: 128-3
+def check_restricted_credential(browser, world, credential):
+    needs = {"perf": "admin", "audit": "admin"}
+    needs.update(dict.fromkeys(("services", "sites", "flows", "usage", "explain"), "services.read"))
+    for scope in ("peers.read", "services.read"):
+        visitor = Visitor(browser)
+        visitor.page.add_init_script(WATCH_CLAIMS)
+        visitor.submit_credential(*world.create_credential(scope, "visitor"))
+        for name, content in visitor.each_page():
+            if missing := needs.get(name) if scope == "peers.read" else "peers.read":
+                expect(content).to_contain_text(f"This page needs the {missing} scope")
+            expect(content.locator(".error")).to_have_count(0)
+            expect(content.locator("dt, th", has_text=re.compile("^Services$"))).to_have_count(0)
+        assert not (claims := visitor.page.evaluate("[...claims]")), claims
+        visitor.finish(expected="status of 403" if scope == "services.read" else None)
+    print("no page shows a figure or a raw error for what a credential may not read")
+
+
+# accepts: 128-3
+def check_loading(browser, world, credential):
+    """Reloads each page while the events and the responses of other peers are late."""
+    visitor = Visitor(browser)
+    page = visitor.page
+    visitor.sign_in(*credential)
+    page.add_init_script(WATCH_CLAIMS)
+    page.add_init_script(HOLD_LATE_RESPONSES)
+    for name in PAGES:
+        page.evaluate("name => history.replaceState(null, '', `#/${name}`)", name)
+        page.reload()
+        expect(page.locator(".brand")).to_have_text("london")
+        assert not (claims := page.evaluate("[...claims]")), f"{name}: {claims}"
+    visitor.finish()
+    print("no page calls a list empty before it has loaded")
+
+
+def expect_every_page_to_be_stale(visitor):
+    expect(visitor.page.locator(".badge")).not_to_have_attribute("data-state", "live")
+    for _, content in visitor.each_page():
+        expect(content.locator(".notice")).to_contain_text("This page shows data from")
+        expect(content.locator(".health.ok")).to_have_count(0)
+
+
+def expect_every_page_to_recover(visitor):
+    expect(visitor.page.locator(".badge")).to_have_attribute("data-state", "live")
+    for _, content in visitor.each_page():
+        expect(content.locator(".error, .notice")).to_have_count(0)
+
+
+# accepts: 128-3
+def check_failing_requests(browser, world, credential):
+    visitor = Visitor(browser)
+    page = visitor.page
+    visitor.sign_in(*credential)
+    expect(page.locator(".badge")).to_have_attribute("data-state", "live")
+    # The event stream is open already, and stays so.
+    page.route("**/v1/**", lambda route: route.fulfill(status=502, body="Bad Gateway"))
+    expect_every_page_to_be_stale(visitor)
+    visitor.open("overview")
+    visitor.inspect_both_themes("overview-stale")
+    page.unroute("**/v1/**")
+    expect_every_page_to_recover(visitor)
+
+    visitor.open("flows")
+    page.route("**/v1/flows?*", lambda route: route.fulfill(status=502))
+    expect(page.locator("main")).to_contain_text("The data below is from")
+    page.route("**/v1/services/*", lambda route: route.fulfill(status=502))
+    visitor.open(f"services/svc_{0:026}")
+    expect(page.get_by_role("alert")).to_contain_text("502")
+    for name, path in (("overview", "history"), ("peers", "uplinks")):
+        page.route(f"**/v1/{path}", lambda route: route.fulfill(status=502))
+        visitor.open(name)
+        expect(page.get_by_role("alert")).to_contain_text("502")
+    visitor.finish(expected="status of 502")
+    print("every page says that its data is old while requests fail")
+
+
+# accepts: 128-3
+def check_restart(browser, world, credential):
+    visitor = Visitor(browser)
+    visitor.sign_in(*credential)
+    world.kill("london")
+    try:
+        expect_every_page_to_be_stale(visitor)
+    finally:
+        world.start("london")
+    expect_every_page_to_recover(visitor)
+    visitor.finish(expected="Failed to load resource")
+    print("every page says that its data is old while the agent is gone, and recovers after its restart")
+
+
+# accepts: 128-3
+def check_paused_peer(browser, world, credential):
+    visitor = Visitor(browser)
+    page, tokyo = visitor.page, world.peer_id("tokyo")
+    visitor.sign_in(*credential)
+    world.cli("tokyo", "down")
+    try:
+        visitor.open(f"peers/{tokyo}")
+        expect(page.locator(".issues li", has_text="Run on tokyo:arctic up").first).to_be_visible()
+        for name in (*PAGES, f"peers/{tokyo}", f"doctor?peer={tokyo}", f"sites?peer={tokyo}"):
+            visitor.open(name)
+            expect(page.locator("main")).not_to_contain_text(re.compile("this host", re.IGNORECASE))
+            expect(page.locator(".error")).to_have_count(0)
+    finally:
+        world.cli("tokyo", "up", "--no-invite")
+
+    visitor.open(f"audit?peer={tokyo}")
+    expect(page.locator("main")).to_contain_text("Each host keeps its own log.")
+    expect(page.locator("tbody tr", has_text=re.compile("(paused|resumed) tokyo"))).to_contain_text(["resumed", "paused"])
+    assert " paused tokyo." in world.cli("tokyo", "audit", "list")
+    for name in ("events?type=all", "audit", f"audit?peer={tokyo}"):
+        visitor.open(name)
+        sentences = [text.strip() for text in page.locator("td.description").all_text_contents()]
+        assert sentences, name
+        for text in sentences:
+            assert text.endswith(".") and re.search(f"london|tokyo|{re.escape(MARKUP)}", text), text
+            assert not re.search(r"undefined|null|in_clear|\b(cli|peer|svc)_", text), text
+    visitor.finish()
+    print("a pause names its host on every page, and every event and audit entry is a sentence that names a peer")
+
+
+# accepts: 128-3
+def check_mistakes(browser, world, credential):
+    visitor = Visitor(browser)
+    page, content = visitor.page, visitor.page.locator("main")
+    visitor.sign_in(*credential)
+    visitor.open("explain")
+    for source, destination, port, text in (
+        (f" {HOSTS['london']} ", "192.0.2.1 ", " 443", "Arctic does not carry this packet."),
+        ("london", "192.0.2.1", "", "The source address"),
+        (HOSTS["london"], "fd00::1", "", "and the destination address fd00::1"),
+        (HOSTS["london"], "192.0.2.1", "99999", "The port"),
+    ):
+        for label, value in (("Source address", source), ("Destination address", destination), ("Port", port)):
+            page.get_by_label(label).fill(value)
+        page.get_by_role("button", name="Explain").click()
+        expect(content.locator(".health, .error")).to_contain_text(text)
+    for name in ("doctor", "sites", "flows", "usage", "explain", "audit", "topology"):
+        visitor.open(f"{name}?peer=peer_{0:026}")
+        expect(content).to_contain_text("The peer in this link is not in the cluster.")
+    visitor.open("topology")
+    expect(page.locator(".cli .command")).to_have_text("arctic peers list")
+    visitor.finish(expected="Failed to load resource")
+    print("pasted addresses work, errors use the form's labels, and an unknown peer is called that")
+
+
+# accepts: 128-3
+def check_manual_route(visitor, world):
+    world.cli("london", "routes", "add", "10.73.9.0/24", "--via", "tokyo", "--wait")
+    visitor.open("sites")
+    expect(visitor.page.locator("tr", has_text="10.73.9.0/24")).to_contain_text(re.compile(f"manual route.*{SERVICE}"))
+    visitor.inspect_both_themes("sites-manual-route")
+    print("an offer that a manual route carries is shown as such")
+
+
+def explain_inline(source, destination):
+    return f"explain?src={HOSTS[source]}&dst={HOSTS[destination]}&dport=443"
+
+
+# accepts: 128-3
+def check_inline_pages(browser, world, credential, shots):
+    visitor = Visitor(browser, shots=shots)
+    page, content = visitor.page, visitor.page.locator("main")
+    visitor.sign_in(*credential)
+    expect(page.locator(".facts")).to_contain_text("Services2 of 2")
+    for name, _ in visitor.each_page():
+        visitor.inspect_both_themes(f"inline-{name}")
+
+    for source, destination in (("london", "tokyo"), ("tokyo", "london")):
+        visitor.open(explain_inline(source, destination))
+        expect(page.locator(".health")).to_have_text("Arctic carries this packet.")
+        expect(content.get_by_role("link")).to_have_text(f"auto-{source}-to-{destination}")
+    visitor.open("sites")
+    expect(page.locator("tr", has_text=f"{HOSTS['tokyo']}/32")).to_contain_text("carried")
+
+    visitor.open("services")
+    row = page.locator("tr", has_text="auto-london-to-tokyo")
+    expect(row.locator("[data-name=Connections]")).to_have_text(str(INLINE_FLOWS))
+    row.get_by_role("link").click()
+    expect(content).to_contain_text("This service needs no route")
+    expect(content).not_to_contain_text("arctic routes add")
+    visitor.inspect_both_themes("inline-service")
+
+    visitor.open("flows")
+    expect(page.locator("tr", has_text=f"{HOSTS['tokyo']}:443").first).to_contain_text("to tokyo as packets, because")
+    expect(content).not_to_contain_text(re.compile("IP tunnel|source peer"))
+    page.get_by_label("Show").select_option("refused")
+    expect(content).to_contain_text("There are no refused flows.")
+    expect(content).not_to_contain_text("are open")
+    visitor.finish()
+    print("every page knows that the traffic of inline servers is carried without a route")
+
+
+# accepts: 128-3
+def check_inline_pause(browser, world, credential, shots):
+    visitor = Visitor(browser, shots=shots)
+    page, content = visitor.page, visitor.page.locator("main")
+    between = f"the traffic between london and tokyo ({HOSTS['tokyo']})"
+    visitor.sign_in(*credential)
+    world.cli("tokyo", "down")
+    try:
+        for name, selector, text in (
+            ("services", "tr:has-text('auto-london-to-tokyo')", re.compile("in clear.*tokyo is paused")),
+            ("overview", ".facts", "Services0 of 2"),
+            (explain_inline("london", "tokyo"), "section", re.compile("travels in clear.*tokyo is paused")),
+            (f"sites?peer={world.peer_id('tokyo')}", "main", re.compile("in clear.*tokyo has paused it.*on tokyo")),
+            ("events", "main", f"T{between[1:]} travels in clear, because tokyo is paused."),
+        ):
+            visitor.open(name)
+            expect(page.locator(selector)).to_contain_text(text)
+            visitor.inspect_both_themes(f"inline-paused-{name.split('?')[0]}")
+
+        visitor.open("perf")
+        page.get_by_label("Direction").select_option(label="Upload to the peer")
+        page.click("form button")
+        visitor.open("peers")
+        page.get_by_role("link", name="Speed test").click()
+        expect(content).to_contain_text("No service carried traffic with tokyo", timeout=2 * TIMEOUT_S * 1000)
+        expect(page.locator(".cli")).to_contain_text("--reverse")
+        expect(page.locator("table")).not_to_contain_text("in use")
+    finally:
+        world.cli("tokyo", "up", "--no-invite")
+
+    world.wait_until_carried()
+    visitor.open("events")
+    expect(page.locator("tr", has_text="inline.").first).to_contain_text(f"Arctic carries {between}.")
+    visitor.open("overview")
+    expect(page.locator(".facts")).to_contain_text("Services2 of 2")
+    visitor.finish()
+    print("a paused inline server shows as traffic in clear, and a speed test outlasts a visit to another page")
+
+
+# What can go wrong for a user of any setup.
+EVERYDAY_CHECKS = [
+    check_wrong_secret,
+    check_sign_out_ends_session,
+    check_renewed_token,
+    check_restricted_credential,
+    check_loading,
+    check_failing_requests,
+    check_mistakes,
+    check_paused_peer,
+]
+
+
 def check_keyboard_navigation(visitor):
     page = visitor.page
     expect(page.locator("h1")).to_be_focused()
@@ -620,7 +1030,7 @@ def check_usage(visitor, world):
     page.get_by_label("Period").select_option(index=10)
     expect(content).to_contain_text("No matching traffic")
     visitor.open("usage?day=2026-99-99&hour=x&by=x&client=nonsense")
-    expect(page.get_by_role("alert")).to_contain_text("`client` is not valid")
+    expect(page.get_by_role("alert")).to_contain_text("`client`: invalid IP address")
     print("the usage page breaks a download down, and its commands find the same traffic")
 
 
@@ -697,8 +1107,8 @@ def check_audit(visitor):
     visitor.open("audit")
     table = visitor.page.locator("main table")
     entry = table.locator("tr", has_text="monitoring")
-    expect(entry).to_contain_text(OPERATOR)
-    expect(entry).to_contain_text("from 10.72.0.254")
+    expect(entry).to_contain_text(f"{OPERATOR} created the credential monitoring on london.")
+    expect(entry.locator("[data-name=From]")).to_have_text("10.72.0.254")
     expect(table).not_to_contain_text(re.compile(r"::ffff:|\b(cli|peer|svc)_"))
     print("the audit list shows names and plain IPv4 addresses")
 
@@ -774,54 +1184,83 @@ def check_agent_restart(visitor, world):
     print(f"a killed agent shows after {lost:.1f} s, and its restart after {back:.1f} s")
 
 
+def check_gateways(browser, world, shots):
+    world.form_cluster()
+    credential = world.create_credential("admin", OPERATOR)
+    world.make_audit_entry(credential)
+    world.make_flows()
+    screens = [(WIDE, "light"), (NARROW, "dark")]
+    if shots:
+        screens += [(WIDE, "dark"), (NARROW, "light")]
+    for viewport, scheme in screens:
+        check_every_page(browser, credential, viewport, scheme, shots)
+        for sites in (4, 5, 50):
+            check_many_sites(browser, world, credential, (viewport, scheme), sites, shots)
+    check_wide_flows(browser, world, credential, shots)
+    check_pause(browser, world, credential)
+    check_problem_of_another_host(browser, world, credential)
+    check_reload_and_sign_out(browser, credential)
+    check_sign_in_link(browser, world)
+    check_rejected_tokens(browser, world, shots)
+    for check in EVERYDAY_CHECKS:
+        check(browser, world, credential)
+    visitor = Visitor(browser, shots=shots)
+    visitor.sign_in(*credential)
+    check_keyboard_navigation(visitor)
+    check_redraw_before_hashchange(visitor)
+    check_flows(visitor)
+    check_busy_flow(visitor, world)
+    check_audit(visitor)
+    check_relayed_link(visitor)
+    check_doctor(visitor, world)
+    check_speed_test(visitor)
+    check_usage(visitor, world)
+    check_broken_link(visitor)
+    check_agent_restart(visitor, world)
+    check_restart(browser, world, credential)
+    check_unplugged_lan(visitor)
+    check_manual_route(visitor, world)
+    check_direct_route(visitor, world)
+    check_backup(visitor, world)
+    # The browser logs each request that failed while a link or an agent was down.
+    visitor.finish(expected="Failed to load resource")
+
+
+def check_inline_pair(browser, world, shots):
+    world.form_inline_pair()
+    credential = world.create_credential("admin", OPERATOR)
+    check_inline_pages(browser, world, credential, shots)
+    check_inline_pause(browser, world, credential, shots)
+    for check in (*EVERYDAY_CHECKS, check_restart):
+        check(browser, world, credential)
+
+
+SETUPS = {"gateways": (list(HOSTS), check_gateways), "inline": (["london", "tokyo"], check_inline_pair)}
+
+
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("binaries", type=Path, help="the directory that contains arctic and arctic-license")
     arguments.add_argument("--shots", metavar="DIR", help="save a screenshot of every page in this directory")
+    arguments.add_argument("--only", choices=SETUPS, help="test only this setup")
     options = arguments.parse_args()
-    screens = [(WIDE, "light"), (NARROW, "dark")]
-    if options.shots:
-        screens += [(WIDE, "dark"), (NARROW, "light")]
     expect.set_options(timeout=TIMEOUT_S * 1000)
-    with tempfile.TemporaryDirectory() as work, sync_playwright() as driver:
-        world = World(options.binaries.resolve(), Path(work))
-        try:
-            world.form_cluster()
-            credential = world.create_credential("admin", OPERATOR)
-            world.make_audit_entry(credential)
-            world.make_flows()
-            browser = driver.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
-            for viewport, scheme in screens:
-                check_every_page(browser, credential, viewport, scheme, options.shots)
-                for sites in (4, 5, 50):
-                    check_many_sites(browser, world, credential, (viewport, scheme), sites, options.shots)
-            check_wide_flows(browser, world, credential, options.shots)
-            check_pause(browser, world, credential)
-            check_problem_of_another_host(browser, world, credential)
-            check_reload_and_sign_out(browser, credential)
-            check_sign_in_link(browser, world)
-            check_rejected_tokens(browser, world, options.shots)
-            visitor = Visitor(browser, shots=options.shots)
-            visitor.sign_in(*credential)
-            check_keyboard_navigation(visitor)
-            check_redraw_before_hashchange(visitor)
-            check_flows(visitor)
-            check_busy_flow(visitor, world)
-            check_audit(visitor)
-            check_relayed_link(visitor)
-            check_doctor(visitor, world)
-            check_speed_test(visitor)
-            check_usage(visitor, world)
-            check_broken_link(visitor)
-            check_agent_restart(visitor, world)
-            check_unplugged_lan(visitor)
-            check_direct_route(visitor, world)
-            check_backup(visitor, world)
-            # The browser logs each request that failed while a link or an agent was down.
-            visitor.finish(expected="Failed to load resource")
-            browser.close()
-        finally:
-            world.shut_down()
+
+    run("mount", "--make-rprivate", "/")
+    Path("/run/netns").mkdir(exist_ok=True)
+    run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
+    run("ip", "link", "set", "lo", "up")
+    for name in [options.only] if options.only else SETUPS:
+        print(f"== {name}")
+        hosts, check = SETUPS[name]
+        with tempfile.TemporaryDirectory() as work, sync_playwright() as driver:
+            world = World(options.binaries.resolve(), Path(work), hosts)
+            try:
+                browser = driver.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
+                check(browser, world, options.shots)
+                browser.close()
+            finally:
+                world.shut_down()
 
 
 if __name__ == "__main__":
