@@ -30,7 +30,34 @@ fn a_level_and_a_state_may_be_in_capitals() {
     agent.on("GET /v1/flows?state=open&limit=1", 200, json!({"flows": [], "open": 0}));
     station.run("flows --state OPEN --limit 1").ok();
     let logs = station.run("logs --level WARN --since 10min");
-    assert!(agent.seen().iter().any(|seen| seen.line.starts_with("GET /v1/logs?level=WARN")), "{}", logs.err);
+    assert!(agent.seen().iter().any(|seen| seen.line.starts_with("GET /v1/logs?level=warn")), "{}", logs.err);
+}
+
+// accepts: 128-2
+#[test]
+fn keywords_and_booleans_may_have_any_usual_spelling() {
+    let body_of = |line: &str, request: &str| {
+        let (agent, station) = lab();
+        agent.on(request, 200, json!({}));
+        station.run(line).ok();
+        agent.one(request).json()
+    };
+    assert_eq!(
+        body_of(
+            "sites update --transport KCP --class Background --fail-closed=Yes --keep-addresses=off",
+            "PUT /v1/site"
+        ),
+        json!({ "transport_type": "kcp", "class": "background", "fail_closed": true, "keep_addresses": false })
+    );
+    assert_eq!(body_of("sites accept-routes No", "PUT /v1/site"), json!({ "accept_routes": false }));
+    assert_eq!(body_of("cluster admission APPROVAL", "PUT /v1/admission"), json!({ "mode": "approval" }));
+
+    let (_agent, station) = lab();
+    assert_eq!(station.run("peers list --status Healthy -o JSON").ok().json().as_array().unwrap().len(), 2);
+    assert_eq!(station.run("sites update --fail-closed=maybe").code, 2);
+    station.run("config set output_format JSON").ok();
+    station.run("config set color Off").ok();
+    assert!(station.run("peers list").ok().json().is_array());
 }
 
 /// Checks that the Grafana totals do not count traffic twice, although both peers of a service export metrics for the

@@ -6,13 +6,12 @@ use super::{
     fields::Table,
     model::{ClusterFile, Interface, Peer, Route, Service},
     types::{At, Row},
-    yaml::{Content, Document, Node},
+    yaml::{Document, Node},
 };
 use arctic_core::model::{
-    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, OrderBy, PortsError,
-    ROUTES_PER_SERVICE_MAX, RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route,
-    check_service_name, default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr,
-    same_name,
+    ApiAccess, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, OrderBy, Ports, PortsError, ROUTES_PER_SERVICE_MAX,
+    RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route, check_service_name,
+    default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr, plain_word, same_name,
 };
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -81,7 +80,7 @@ impl Reader<'_> {
     fn file(&mut self, root: &Node) -> Option<ClusterFile> {
         let row = self.row(root, Table::Root)?;
         if let Some(version) = self.text(&row, "version")
-            && version.value != "v1"
+            && !matches!(plain_word(&version.value).as_str(), "v1" | "1")
         {
             let text = format!("unsupported file version `{}`", version.value);
             self.found.push(Diagnostic::error(version.place, text).suggest(Some("use `version: v1`")));
@@ -173,7 +172,7 @@ impl Reader<'_> {
         parse: fn(&str) -> Option<T>,
     ) -> Option<T> {
         let At { value, place } = self.text(row, field)?;
-        let word = parse(&value);
+        let word = parse(&plain_word(&value));
         if word.is_none() {
             let text = format!("{field} must be {}, not `{value}`", known.join(" or "));
             let near = nearest(&value, known.iter().copied()).map(|near| format!("did you mean {near}?"));
@@ -184,19 +183,17 @@ impl Reader<'_> {
 
     fn endpoints(&mut self, row: &Row<'_>) -> Option<Vec<Endpoint>> {
         let entry = row.fields.get("endpoints")?;
-        let Content::List(list) = &entry.value.resolved().content else {
-            self.error(entry.value.place, "endpoints must be a list, such as [\"HOST:PORT\"]");
-            return None;
-        };
-        if list.entries.is_empty() || list.entries.len() > ENDPOINTS_MAX {
+        let errors_before = self.found.len();
+        let texts = self.listed_texts(row, "endpoints")?;
+        // A list whose entries were all refused is not reported as empty too.
+        if texts.len() > ENDPOINTS_MAX || texts.is_empty() && self.found.len() == errors_before {
             self.error(entry.value.place, format!("endpoints must have 1 to {ENDPOINTS_MAX} entries"));
         }
         let mut endpoints = Vec::new();
-        for item in list.entries.iter().take(ENDPOINTS_MAX) {
-            let text = self.scalar_text(&item.value, "an endpoint");
-            let Some(endpoint) = text.and_then(|t| self.endpoint(&t)) else { continue };
+        for text in texts.iter().take(ENDPOINTS_MAX) {
+            let Some(endpoint) = self.endpoint(text) else { continue };
             if endpoints.contains(&endpoint) {
-                self.found.push(Diagnostic::warning(item.value.place, format!("{endpoint} is listed twice")));
+                self.found.push(Diagnostic::warning(text.place, format!("{endpoint} is listed twice")));
             } else {
                 endpoints.push(endpoint);
             }
@@ -337,7 +334,7 @@ impl Reader<'_> {
 
     fn limit(&mut self, node: &Node) -> Option<u32> {
         let row = self.row(node, Table::Qos)?;
-        self.integer(&row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS)
+        self.bandwidth_limit(&row)
     }
 
     fn routes(&mut self, row: &Row<'_>) -> Vec<Route> {
@@ -373,9 +370,7 @@ impl Reader<'_> {
             Err(e @ RouteError::Families(..)) => self.error(row.key_place("dest_cidr"), e.to_string()),
             Ok(()) => {}
         }
-        let ports = self
-            .text(&row, "ports")
-            .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
+        let ports = self.ports(&row);
         let priority = priority.unwrap_or_else(default_priority);
         let (direct, yields) = (self.flag(&row, "direct").unwrap_or(false), self.flag(&row, "yields"));
         if yields.is_some() && (direct || !dest.is_some_and(arctic_core::routing::is_default_route)) {
@@ -393,6 +388,14 @@ impl Reader<'_> {
             direct,
             yields,
         })
+    }
+
+    /// Reads the ports of a route from a list, or from one string with commas.
+    fn ports(&mut self, row: &Row<'_>) -> Option<Ports> {
+        let texts = self.texts(row, "ports");
+        let place = texts.first()?.place;
+        let joined = Vec::from_iter(texts.into_iter().map(|text| text.value)).join(",");
+        joined.parse().map_err(|e: PortsError| self.error(place, e.to_string())).ok()
     }
 
     fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {

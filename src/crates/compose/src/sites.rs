@@ -9,15 +9,14 @@ use super::{
     types::{At, Row},
 };
 use arctic_core::model::{
-    BANDWIDTH_MAX_MBPS, OFFERS_MAX, OrderBy, POLICY_RULES_MAX, Policy, PolicyError, SiteOptions, SiteSettings,
-    name_key, parse_offer,
+    OFFERS_MAX, OrderBy, POLICY_RULES_MAX, Policy, PolicyError, SiteOptions, SiteSettings, name_key, parse_offer,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 impl Reader<'_> {
     pub(super) fn site(&mut self, row: &Row<'_>) -> Site {
-        let advertise = self.list_of_texts(row, "advertise").map(|texts| {
+        let advertise = self.listed_texts(row, "advertise").map(|texts| {
             let read =
                 |text: &At<String>| parse_offer(&text.value).map_err(|e| self.error(text.place, e.to_string())).ok();
             Vec::from_iter(texts.iter().filter_map(read).collect::<BTreeSet<_>>())
@@ -38,7 +37,7 @@ impl Reader<'_> {
         let mut options = SiteKeys::from_iter(flags.map(|key| (key.to_owned(), json!(self.flag(row, key)))));
         options.insert("transport_type".to_owned(), json!(self.transport(row)));
         options.insert("class".to_owned(), json!(self.class(row)));
-        let limit = self.integer(row, "bandwidth_limit_mbps", BANDWIDTH_MAX_MBPS);
+        let limit = self.bandwidth_limit(row);
         options.insert("bandwidth_limit_mbps".to_owned(), json!(limit));
         if options["avoid_metered"] == true && options["transport_type"] != "kcp" {
             self.error(row.key_place("avoid_metered"), "avoid_metered needs `transport_type: kcp`");
@@ -48,7 +47,7 @@ impl Reader<'_> {
     }
 
     pub(super) fn policy(&mut self, row: &Row<'_>) -> Option<Vec<String>> {
-        self.list_of_texts(row, "policy").map(|texts| {
+        self.listed_texts(row, "policy").map(|texts| {
             let read = |text: &At<String>| {
                 // Release 0.2.0 wrote names into its backups without quotes.
                 if self.rules == Rules::Backup {
@@ -63,11 +62,6 @@ impl Reader<'_> {
             self.check_policy_limits(&rules, row.key_place("policy"));
             rules
         })
-    }
-
-    fn list_of_texts(&mut self, row: &Row<'_>, field: &'static str) -> Option<Vec<At<String>>> {
-        row.fields.get(field)?;
-        Some(self.items(row, field).into_iter().filter_map(|node| self.scalar_text(node, field)).collect())
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     read::{Reader, Rules},
     yaml::{Collection, Content, Entry, Node, Scalar},
 };
-use arctic_core::model::{nearest, parse_whole, whole_number};
+use arctic_core::model::{BANDWIDTH_MAX_MBPS, nearest, parse_bool, parse_rate_mbps, parse_whole, whole_number};
 use std::collections::BTreeMap;
 
 /// A value with its position in the compose file.
@@ -125,23 +125,24 @@ impl Reader<'_> {
         list.entries.iter().filter_map(|item| self.scalar_text(&item.value, field)).collect()
     }
 
-    /// Reads a string and substitutes each `${NAME}` in it. A plain scalar that YAML would read as another type must be
-    /// quoted.
+    /// Returns the strings of a list, which may be empty. A single string counts as a list of one.
+    pub(super) fn listed_texts(&mut self, row: &Row<'_>, field: &'static str) -> Option<Vec<At<String>>> {
+        let node = &row.fields.get(field)?.value;
+        let nodes = match &node.resolved().content {
+            Content::Scalar(scalar) if !is_nothing(scalar) => vec![node],
+            _ => self.items(row, field),
+        };
+        Some(nodes.into_iter().filter_map(|node| self.scalar_text(node, field)).collect())
+    }
+
+    /// Reads a string and substitutes each `${NAME}` in it. The field decides the type, so a scalar that YAML would take for a
+    /// number or a boolean is read as it is written.
     pub(super) fn scalar_text(&mut self, node: &Node, what: &str) -> Option<At<String>> {
         self.count(node)?;
-        let Content::Scalar(scalar) = &node.resolved().content else {
+        let Some(scalar) = given_scalar(node) else {
             self.error(node.place, format!("{what} must be a string"));
             return None;
         };
-        if scalar.plain && is_no_text(&scalar.text) {
-            let fix = match (what, scalar.text.as_str()) {
-                ("version", _) => Some("use `version: v1`".to_owned()),
-                (_, "" | "~" | "null") => None,
-                (_, text) => Some(format!("write it in quotes: \"{text}\"")),
-            };
-            self.found.push(Diagnostic::error(node.place, format!("{what} must be a string")).suggest(fix));
-            return None;
-        }
         let value = self.substituted(&scalar.text, node.place)?;
         Some(At { value, place: node.place })
     }
@@ -188,45 +189,48 @@ impl Reader<'_> {
     }
 
     pub(super) fn flag(&mut self, row: &Row<'_>, field: &'static str) -> Option<bool> {
-        let flag = |text: &str| match text {
-            "true" | "True" | "TRUE" => Some(true),
-            "false" | "False" | "FALSE" => Some(false),
-            _ => None,
-        };
-        self.plain(&row.fields.get(field)?.value, format!("{field} must be true or false"), flag)
+        self.parsed(row, field, "true or false", parse_bool)
     }
 
     pub(super) fn integer(&mut self, row: &Row<'_>, field: &'static str, max: u32) -> Option<u32> {
-        let expected = format!("{field} must be {}", whole_number(max.into()));
-        self.plain(&row.fields.get(field)?.value, expected, |text| parse_whole(text, max))
+        self.parsed(row, field, &whole_number(max.into()), |text| parse_whole(text.trim(), max))
     }
 
-    /// Reads a number or a boolean from a compose file, where it must be written without quotes.
-    fn plain<T>(&mut self, node: &Node, expected: String, read: impl Fn(&str) -> Option<T>) -> Option<T> {
-        let scalar = match &node.resolved().content {
-            Content::Scalar(scalar) => Some(scalar),
-            _ => None,
+    pub(super) fn bandwidth_limit(&mut self, row: &Row<'_>) -> Option<u32> {
+        let expected = whole_number(BANDWIDTH_MAX_MBPS.into());
+        self.parsed(row, "bandwidth_limit_mbps", &expected, |text| parse_rate_mbps(text).ok())
+    }
+
+    /// Reads a number or a boolean, which may be in quotes or come from a variable.
+    fn parsed<T>(
+        &mut self,
+        row: &Row<'_>,
+        field: &str,
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<T> {
+        let node = &row.fields.get(field)?.value;
+        let value = match given_scalar(node) {
+            Some(scalar) => parse(&self.substituted(&scalar.text, node.place)?),
+            None => None,
         };
-        let value = scalar.and_then(|s| read(&s.text));
-        if value.is_some() && scalar.is_some_and(|s| s.plain) {
-            return value;
+        if value.is_none() {
+            self.error(node.place, format!("{field} must be {expected}"));
         }
-        let fix = value.and(scalar).map(|s| format!("write it without quotes: {}", s.text));
-        self.found.push(Diagnostic::error(node.place, expected).suggest(fix));
-        None
+        value
+    }
+}
+
+/// Returns the scalar of a node, unless it is null.
+fn given_scalar(node: &Node) -> Option<&Scalar> {
+    match &node.resolved().content {
+        Content::Scalar(scalar) if !is_nothing(scalar) => Some(scalar),
+        _ => None,
     }
 }
 
 fn is_nothing(scalar: &Scalar) -> bool {
     scalar.plain && matches!(scalar.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
-}
-
-/// Returns whether YAML reads this plain scalar as null, a boolean or a number.
-fn is_no_text(text: &str) -> bool {
-    let word =
-        matches!(text, "" | "~" | "null" | "Null" | "NULL" | "true" | "True" | "TRUE" | "false" | "False" | "FALSE");
-    let numeric = text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
-    word || (numeric && (text.parse::<f64>().is_ok() || text.starts_with("0x") || text.starts_with("0o")))
 }
 
 fn is_variable_name(name: &str) -> bool {

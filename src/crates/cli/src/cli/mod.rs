@@ -105,7 +105,8 @@ fn asks_for_json(args: &[OsString]) -> bool {
     };
     let by_variable = std::env::var("ARCTIC_OUTPUT").ok();
     let format = (0..texts.len()).rev().find_map(format_at).or(by_variable.as_deref());
-    texts.iter().any(|a| matches!(*a, "-j" | "--json")) || matches!(format, Some("json" | "jsonl"))
+    texts.iter().any(|a| matches!(*a, "-j" | "--json"))
+        || matches!(format.map(str::to_ascii_lowercase).as_deref(), Some("json" | "jsonl"))
 }
 
 /// Converts Clap's error to our format: its first sentence, followed by its suggestion or the usage line.

@@ -3,16 +3,23 @@
 use super::errors::{CliError, Exit};
 use super::zone::Zone;
 use arctic_api_types::requests::{CONFIRM_MAX, CONFIRM_MIN};
-use arctic_core::model::{BANDWIDTH_MAX_MBPS, CidrError, Endpoint, UnixTime, parse_whole, whole_number};
+pub(crate) use arctic_core::model::parse_rate_mbps;
+use arctic_core::model::{
+    CidrError, Endpoint, Transport, UnixTime, UnknownTransport, parse_whole, plain_word, whole_number,
+};
 use arctic_host::env::{Clock, SystemClock};
 use ipnet::IpNet;
 use std::time::Duration;
 
-/// Parses a duration such as `30s`, `500ms`, `2m`, `10min`, `2 hours` or a bare number of seconds. Zero is rejected.
+/// Parses a duration such as `30s`, `500ms`, `1.5h`, `10min`, `2 hours` or a bare number of seconds. Zero is rejected.
 pub(crate) fn parse_duration(input: &str) -> Result<Duration, String> {
-    let digits = input.find(|c: char| !c.is_ascii_digit()).unwrap_or(input.len());
+    let input = input.trim();
+    let digits = input.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(input.len());
     let (number, unit) = input.split_at(digits);
-    let unit_ms = match unit.trim_start() {
+    if unit.trim() == "M" {
+        return Err("a capital M can mean months or minutes; write a duration such as 30d or 30min".to_owned());
+    }
+    let unit_ms = match plain_word(unit).as_str() {
         "ms" | "msec" => 1,
         "" | "s" | "sec" | "secs" | "second" | "seconds" => 1000,
         "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
@@ -20,8 +27,8 @@ pub(crate) fn parse_duration(input: &str) -> Result<Duration, String> {
         "d" | "day" | "days" => 86_400_000,
         _ => return Err("expected a duration such as 30s, 500ms or 2m".to_owned()),
     };
-    match number.parse::<u64>().ok().and_then(|n| n.checked_mul(unit_ms)) {
-        Some(ms) if ms > 0 => Ok(Duration::from_millis(ms)),
+    match number.parse::<f64>().map(|n| (n * f64::from(unit_ms)).round()) {
+        Ok(ms) if (1.0..u64::MAX as f64).contains(&ms) => Ok(Duration::from_millis(ms as u64)),
         _ => Err("expected a duration greater than zero, such as 30s, 500ms or 2m".to_owned()),
     }
 }
@@ -51,42 +58,16 @@ pub(crate) fn parse_time_in(input: &str, zone: Zone) -> Result<UnixTime, String>
     let wall = || ["Z", ":00Z", "T00:00:00Z"].into_iter().find_map(|rest| parse(format!("{start}{rest}")));
     let moment =
         parse(start.clone()).or_else(|| parse(with_seconds?)).or_else(|| wall().map(|wall| zone.instant(wall)));
-    let ago = || parse_duration(input).ok().map(|ago| SystemClock::new().unix().minus(ago));
+    // A bare number with a point, such as 31.12, is more likely a date than an age in seconds.
+    let is_age = !input.contains('.') || input.ends_with(char::is_alphabetic);
+    let ago = || parse_duration(input).ok().filter(|_| is_age).map(|ago| SystemClock::new().unix().minus(ago));
     moment
         .or_else(ago)
         .ok_or_else(|| "expected an age or a date, such as 30m, 1d, 2026-01-31 or 2026-01-31T08:00:00Z".to_owned())
 }
 
-/// Parses a rate such as `500`, `500Mbit`, `1.5G` or `0` into whole Mbit/s.
-pub(crate) fn parse_rate_mbps(input: &str) -> Result<u32, String> {
-    // A capital B means bytes. It is read as bits only in a unit that is written entirely in capitals, such as `MBPS`.
-    if ["Bps", "B/s", "B"].iter().any(|unit| input.ends_with(unit)) {
-        return Err("a capital B means bytes, but limits are in bits: 100 MB/s is 800Mbit".to_owned());
-    }
-    rate_mbps(input).ok_or_else(|| {
-        format!(
-            "expected a rate such as 500, 500Mbit or 1.5G; in Mbit/s it must be {}",
-            whole_number(BANDWIDTH_MAX_MBPS.into())
-        )
-    })
-}
-
-fn rate_mbps(input: &str) -> Option<u32> {
-    let digits = input.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(input.len());
-    let (number, unit) = input.split_at(digits);
-    let factor = match unit.to_ascii_lowercase().as_str() {
-        "" | "m" | "mbit" | "mbps" | "mbit/s" => 1,
-        "g" | "gbit" | "gbps" | "gbit/s" => 1000,
-        _ => return None,
-    };
-    let (whole, fraction) = match number.split_once('.') {
-        Some((whole, fraction)) => (whole, Some(fraction).filter(|f| (1..=3).contains(&f.len()))?),
-        None => (number, "0"),
-    };
-    let thousandths =
-        whole.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(format!("{fraction:0<3}").parse().ok()?)?;
-    let rate = thousandths.checked_mul(factor)?;
-    u32::try_from(rate / 1000).ok().filter(|mbps| rate % 1000 == 0 && *mbps <= BANDWIDTH_MAX_MBPS)
+pub(crate) fn parse_transport(input: &str) -> Result<Transport, UnknownTransport> {
+    plain_word(input).parse()
 }
 
 pub(crate) fn parse_priority(input: &str) -> Result<u16, String> {
@@ -144,23 +125,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_rates_as_whole_megabits_per_second() {
-        let rate = |s: &str| parse_rate_mbps(s).ok();
-        assert_eq!(rate("500"), Some(500));
-        assert_eq!(rate("500Mbit"), Some(500));
-        assert_eq!(rate("1.5G"), Some(1500));
-        assert_eq!(rate("0"), Some(0));
-        assert_eq!([rate("100Mbps"), rate("100MBit"), rate("100MBPS")], [Some(100); 3]);
-        for bytes in ["100MBps", "1GBps", "100MB/s", "100MB"] {
-            assert!(parse_rate_mbps(bytes).unwrap_err().contains("bytes"), "{bytes}");
-        }
-        assert_eq!(rate("400G"), Some(BANDWIDTH_MAX_MBPS));
-        for bad in ["", "x", "-1", "1.5", "401G", "1.2345G", "1K", ".", "1.", "99999999999999999999"] {
-            assert_eq!(rate(bad), None, "{bad}");
-        }
-    }
-
-    #[test]
     fn parses_durations_with_and_without_units() {
         assert_eq!(parse_duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(parse_duration("30"), Ok(Duration::from_secs(30)));
@@ -169,7 +133,9 @@ mod tests {
         assert_eq!(parse_duration("10min"), Ok(Duration::from_secs(600)));
         assert_eq!(parse_duration("2 hours"), Ok(Duration::from_secs(7200)));
         assert_eq!(parse_duration("1d"), Ok(Duration::from_secs(86_400)));
-        for bad in ["", "0", "s", "1w", "-1s", "99999999999999999999s"] {
+        assert_eq!(parse_duration("1.5H"), Ok(Duration::from_secs(5400)));
+        assert_eq!(parse_duration("10 Minutes"), Ok(Duration::from_secs(600)));
+        for bad in ["", "0", "s", "1M", "1,5h", "1.2.3", "1w", "-1s", "99999999999999999999s"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
         assert!(parse_confirm_within("1h").is_ok() && parse_confirm_within("2h").is_err());
@@ -186,6 +152,7 @@ mod tests {
         for minute in ["1970-01-01 00:01", "1970-01-01T00:01:00", "1970-01-01 01:01:00+01:00"] {
             assert_eq!(parse_since(minute), Ok(UnixTime::from_secs(60)), "{minute}");
         }
+        assert!(parse_since("31.12").is_err() && parse_since("1.5h").is_ok());
         assert!(parse_since("yesterday").is_err() && parse_since("2026-13-01").is_err());
     }
 

@@ -47,12 +47,44 @@ fn the_example_from_the_specification_is_valid() {
     assert!(file.peers[0].qos_enabled && service.interface.is_none() && !service.fully_transparent);
 }
 
+// accepts: 128-2
+#[test]
+fn every_unambiguous_spelling_of_a_value_is_read() {
+    let variable = |name: &str| Some(if name == "LIMIT" { "500" } else { "true" }.to_owned());
+    let file = |text: &str| read(&parse(text).unwrap(), Rules::Full, &variable).map(|(file, _)| file);
+    let (peer, service, route) = ("name: syd,", "    qos:", "priority: 100");
+    let of_peer = |field: &str| with(peer, &format!("{peer} {field},"));
+    let of_service = |field: &str| with(service, &format!("    {field}\n{service}"));
+    let of_route = |field: &str| with(route, field);
+    let check = |make: &dyn Fn(&str) -> String, key: &str, usual: &str, others: &[&str]| {
+        let expected = file(&make(&format!("{key}: {usual}"))).unwrap();
+        for other in others {
+            assert_eq!(file(&make(&format!("{key}: {other}"))), Ok(expected.clone()), "{key}: {other}");
+        }
+    };
+
+    check(&|field| with("version: v1", field), "version", "v1", &["V1", "1", "'1'"]);
+    check(&|field| with("name: syd-to-fra", field), "name", "'007'", &["007"]);
+    check(&|field| with("endpoints: [\"203.0.113.10:8080\"]", field), "endpoints", "[syd]", &["syd"]);
+    check(&of_peer, "api_access", "internal", &["Internal"]);
+    check(&of_peer, "advertise", "[10.1.0.0/16]", &["10.1.0.0/16"]);
+    check(&of_peer, "bandwidth_limit_mbps", "500", &["'500'", "500Mbit", "500 Mbit/s", "0.5G", "'${LIMIT}'"]);
+    check(&of_peer, "qos_enabled", "false", &["'false'", "No", "OFF", "0"]);
+    let uplink = "[{ name: a, role: backup, renewal_day: 9, allowance: '0' }]";
+    check(&of_peer, "uplinks", uplink, &["[{ name: a, role: Backup, renewal_day: '9', allowance: 0 }]"]);
+    check(&of_service, "transport_type", "kcp", &["KCP", "'Kcp '"]);
+    check(&of_service, "fail_closed", "true", &["\"True\"", "yes", "on", "${GUARD}"]);
+    check(&of_route, "priority", "200", &["'200'", "\" 200\""]);
+    check(&of_route, "class", "background", &["Background"]);
+    check(&of_route, "ports", "'443'", &["443", "[443]", "[TCP/443, udp/443]"]);
+}
+
 #[test]
 fn each_error_points_at_the_invalid_value() {
     let cases = [
         (with("version: v1\n", ""), "1:1 the file must have the key `version`"),
         (with("v1", "v2"), "1:10 unsupported file version `v2`"),
-        (with("license: license.json", "license: 5"), "2:10 license must be a string"),
+        (with("license: license.json", "license: [5]"), "2:10 license must be a string"),
         (with("name: syd,", "nmae: syd, name: syd,"), "4:7 unknown key `nmae` in a peer"),
         (with("name: fra", "name: SYD"), "5:13 duplicate peer name `SYD`"),
         (
@@ -61,7 +93,7 @@ fn each_error_points_at_the_invalid_value() {
         ),
         (with(", endpoints: [\"203.0.113.10:8080\"]", ""), "4:7 a peer must have `endpoints` or `address`"),
         (with("[\"203.0.113.10:8080\"]", "[]"), "4:29 endpoints must have 1 to 16 entries"),
-        (with("[\"203.0.113.10:8080\"]", "x:y"), "4:29 endpoints must be a list, such as [\"HOST:PORT\"]"),
+        (with("[\"203.0.113.10:8080\"]", "{ x: y }"), "4:29 endpoints must be a list"),
         (with("203.0.113.10:8080", "a:0"), "4:30 invalid endpoint `a`: the port must not be 0"),
         (with("198.51.100.7:8080", "203.0.113.10"), "5:13 endpoint 203.0.113.10:8080 is also listed for peer syd"),
         (with("source_peer: syd", "source_peer: sid"), "8:18 unknown peer `sid`"),
@@ -81,7 +113,7 @@ fn each_error_points_at_the_invalid_value() {
             with("    qos:", "    fully_transparent: true\n    qos:"),
             "10:5 fully_transparent needs an interface for the service",
         ),
-        (with("    qos:", "    fully_transparent: yes\n    qos:"), "10:24 fully_transparent must be true or false"),
+        (with("    qos:", "    fully_transparent: maybe\n    qos:"), "10:24 fully_transparent must be true or false"),
         (
             with("    qos:", "    interface: {ipv4: 10.0.0.1/24}\n    qos:"),
             "10:17 an interface must have the key `enabled`",
@@ -95,7 +127,7 @@ fn each_error_points_at_the_invalid_value() {
             "10:38 10.0.0.0/24 is not the address of a host",
         ),
         (with("1000", "-1"), "10:34 bandwidth_limit_mbps must be a whole number from 0 to 400000"),
-        (with("1000", "'5'"), "10:34 bandwidth_limit_mbps must be a whole number from 0 to 400000"),
+        (with("1000", "5MB/s"), "10:34 bandwidth_limit_mbps must be a whole number from 0 to 400000"),
         (with("priority: 100", "priority: 65536"), "12:75 priority must be a whole number from 0 to 65535"),
         (
             with("10.0.0.0/8", "10.1.2.3/8"),
@@ -131,9 +163,7 @@ fn suggests_the_intended_key_peer_or_syntax() {
         suggestion(&with("source_cidr:", "src:")),
         "valid keys: source_cidr, dest_cidr, ports, priority, class, direct, yields"
     );
-    assert_eq!(suggestion(&with("name: syd,", "name: 12,")), "write it in quotes: \"12\"");
-    assert_eq!(suggestion(&with("version: v1", "version: 1")), "use `version: v1`");
-    assert_eq!(suggestion(&with("priority: 100", "priority: '200'")), "write it without quotes: 200");
+    assert_eq!(suggestion(&with("version: v1", "version: 2")), "use `version: v1`");
     assert_eq!(suggestion(&with("name: syd,", "name: '${A',")), "for a literal `${`, write `$${`");
 }
 

@@ -35,6 +35,7 @@ mod sorting;
 mod text;
 mod time;
 mod token_bucket;
+mod typed;
 mod uplink;
 mod usage;
 mod version;
@@ -80,7 +81,8 @@ pub use ports::{Destination, Ports, PortsError};
 pub use random::{Rng, rng_with_secrets_from};
 pub use service::{
     BANDWIDTH_MAX_MBPS, Contradiction, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, Service, ServiceBody,
-    ServiceState, TARGETS_PER_SERVICE_MAX, Transport, check_ends, check_route, default_priority, interface_name,
+    ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport, check_ends, check_route, default_priority,
+    interface_name,
 };
 pub use service_settings::{RouteSettings, ServiceOptions, ServiceSettings};
 pub use site::SiteOptions;
@@ -90,6 +92,7 @@ pub use text::{as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
 pub use time::{Mono, UnixTime};
 pub use token_bucket::TokenBucket;
+pub use typed::{parse_bool, parse_rate_mbps, plain_word};
 pub use uplink::{NamedUplink, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole, allowance_text, parse_allowance};
 pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};
 pub use version::{OLDEST_SUPPORTED, UPGRADE_HINT, VERSION, is_older, is_too_old};

@@ -19,6 +19,7 @@ mod raw_api;
 mod reference;
 mod routes;
 mod sites;
+mod spelling;
 mod switches;
 mod up;
 mod uplinks;
@@ -47,7 +48,7 @@ pub(crate) use up::UpArgs;
 pub(crate) use uplinks::{UplinkArgs, UplinksCommand};
 pub(crate) use usage::{UsageArgs, parse_day};
 
-use super::values::parse_rate_mbps;
+use super::values::{parse_rate_mbps, parse_transport};
 use arctic_core::model::{PeerStatus, PublicKey, Transport};
 use clap::{
     Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource,
@@ -72,7 +73,7 @@ impl Cli {
             let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
             if is_empty { arg.env(None::<&str>) } else { arg }
         };
-        let mut command = command().mut_args(without_empty_variable);
+        let mut command = spelling::with_any_spelling(command()).mut_args(without_empty_variable);
         let matches = command.try_get_matches_from_mut(&args).or_else(|error| {
             let respelled = sites::as_cluster_wide(&args).filter(|_| error.use_stderr());
             command.try_get_matches_from_mut(respelled.ok_or(error)?)
@@ -430,7 +431,7 @@ pub struct ServiceFields {
     pub fallbacks: Vec<String>,
     /// Transport for the service's TCP traffic: tcp, kcp, or auto to choose the better one for the path [default for a
     /// new service: tcp]
-    #[arg(long, value_name = "TRANSPORT")]
+    #[arg(long, value_name = "TRANSPORT", value_parser = parse_transport)]
     pub transport: Option<Transport>,
     #[command(flatten)]
     pub requires_interface: RequiresInterface,

@@ -26,7 +26,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<UnixTime>,
     /// Lowest log level to show; with -f, this may be more detailed than the agent's own log level
-    #[arg(long, value_name = "LEVEL", ignore_case = true, value_parser = ["error", "warn", "info", "debug", "trace"])]
+    #[arg(long, value_name = "LEVEL", value_parser = ["error", "warn", "info", "debug", "trace"])]
     pub level: Option<String>,
 }
 
@@ -42,7 +42,7 @@ pub struct FlowsArgs {
     #[arg(long, value_name = "CLIENT", conflicts_with = "follow")]
     pub explain: Option<String>,
     /// List only flows in this state
-    #[arg(long, value_name = "STATE", ignore_case = true, value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
+    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(FlowState::ALL.iter().map(|s| s.text())))]
     pub state: Option<String>,
     /// Maximum number of flows to list; if there are more, the newest are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]

@@ -1,6 +1,6 @@
 //! The arguments of `arctic sites` and `arctic policy`.
 
-use crate::cli::values::parse_rate_mbps;
+use crate::cli::values::{parse_rate_mbps, parse_transport};
 use arctic_core::model::{CidrError, Ports, Transport, parse_offer};
 use clap::{ArgAction, Args, Subcommand};
 use ipnet::IpNet;
@@ -59,7 +59,7 @@ pub struct SitesUpdateArgs {
     #[command(flatten)]
     pub keep_addresses: super::KeepAddresses,
     /// Transport for the TCP connections to other sites: tcp, kcp or auto
-    #[arg(long, value_name = "TRANSPORT")]
+    #[arg(long, value_name = "TRANSPORT", value_parser = parse_transport)]
     pub transport: Option<Transport>,
     /// Bandwidth limit towards each other site in Mbit/s, or with a unit such as 500Mbit or 1.5G; 0 means unlimited
     #[arg(long, value_name = "RATE", value_parser = parse_rate_mbps)]

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 #[derive(Args, Clone)]
 pub struct UsageArgs {
     /// What to group the bytes by, separated by commas
-    #[arg(long, value_name = "FIELD", value_delimiter = ',', ignore_case = true, default_value = "client")]
+    #[arg(long, value_name = "FIELD", value_delimiter = ',', default_value = "client")]
     #[arg(value_parser = ["client", "destination", "peer", "uplink", "hour", "day"])]
     pub by: Vec<String>,
     /// Day, which is local in a table at a terminal and otherwise in UTC: a date such as 2026-01-31, yesterday, or the last one of a weekday such as tuesday [default: today]

@@ -15,6 +15,7 @@ use crate::cli::{
 use arctic_api_types::responses::Identity;
 use arctic_compose::text_scalar;
 use arctic_core::model::{Endpoint, PeerId, looks_like_id, shell_word};
+use arctic_core::model::{parse_bool, plain_word};
 use serde_json::json;
 
 const MASK: &str = "***";
@@ -268,15 +269,15 @@ fn change(config: &mut Config, globals: &Globals, key: &str, value: &str) -> Res
             }
             entry.default_peer = peer;
         }
-        "output_format" if ["table", "json", "yaml"].contains(&value) => {
-            config.preferences.get_or_insert_default().output_format = Some(value.to_owned());
+        "output_format" if ["table", "json", "yaml"].contains(&plain_word(value).as_str()) => {
+            config.preferences.get_or_insert_default().output_format = Some(plain_word(value));
         }
         "output_format" => return Err(wrong("table, json or yaml")),
         "timeout" => config.preferences.get_or_insert_default().timeout = number()?,
         "cache_ttl" => config.preferences.get_or_insert_default().cache_ttl = number()?,
         "backup_retention" => config.preferences.get_or_insert_default().backup_retention = number()?,
         "color" => {
-            let color = value.parse().map_err(|_| wrong("true or false"))?;
+            let color = parse_bool(value).ok_or_else(|| wrong("true or false"))?;
             config.preferences.get_or_insert_default().color = Some(color);
         }
         other => {

@@ -62,7 +62,8 @@ async fn list(session: &CliSession) -> Result<(), CliError> {
 }
 
 async fn create(session: &CliSession, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
-    let scopes = (!scopes.is_empty()).then(|| Vec::from_iter(scopes.iter().map(|scope| scope.trim())));
+    let scopes =
+        (!scopes.is_empty()).then(|| Vec::from_iter(scopes.iter().map(|scope| arctic_core::model::plain_word(scope))));
     let body = given_options(json!({ "scopes": scopes, "description": description }));
     let made = session.write(ApiRequest::post("/v1/credentials", &body)).await?;
     show_secret(

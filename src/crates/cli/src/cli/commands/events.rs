@@ -71,7 +71,7 @@ pub(crate) async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(
 
 pub(crate) async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let kind = args.kind.iter().map(|kind| ("type", kind.clone())).collect();
+    let kind = args.kind.iter().map(|kind| ("type", arctic_core::model::plain_word(kind))).collect();
     let events = Subscription {
         path: "/v1/events",
         query: kind,

@@ -48,8 +48,8 @@ pub(crate) async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliEr
         None => None,
     };
     let is_local = session.view.ages_from_ms.is_some() && matches!(session.view.format, Format::Table | Format::Wide);
-    let (zone, fields) = (if is_local { Zone::LOCAL } else { Zone::UTC }, args.by.join(",").to_lowercase());
-    let by = Vec::from_iter(fields.split(','));
+    let zone = if is_local { Zone::LOCAL } else { Zone::UTC };
+    let by = Vec::from_iter(args.by.iter().map(String::as_str));
     let question = Question { period: period(args, zone, is_local)?, by: by.clone(), limit: args.limit };
     let ask = async |question: Question<'_>| fetch(&session, args, via.clone(), question).await;
     let is_by_day = by.contains(&"day") && !by.contains(&"hour");
