@@ -5,8 +5,9 @@ use std::net::TcpStream;
 
 use anyhow::ensure;
 use netns_tests::agent::{Agent, Cli};
+use netns_tests::datagram::ask_udp;
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
-use netns_tests::world::{DEADLINE, ECHO_PORT, PRODUCT, World, wait};
+use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, PRODUCT, World, wait};
 use serde_json::{Value, json};
 
 const ROUND_BYTES: usize = 20_000;
@@ -84,4 +85,26 @@ fn a_restart_loses_nothing_and_a_setting_hides_the_clients() {
     settings.environment.insert("USAGE_CLIENTS".into(), "off".into());
     world.cluster.london = Agent::start(&world.sites.london, settings).unwrap();
     wait_for_rows(&world.cluster.operator, "london", &[json!([null, null, "tokyo", 4 * ROUND_BYTES, 4 * ROUND_BYTES])]);
+}
+
+// accepts: 128-2
+#[test]
+fn both_hosts_tell_the_ports_of_one_server_apart() {
+    require!(PRODUCT);
+    let world = World::new("usage-ports", Profile::CLEAN);
+    echo_one_round(&connect(&world));
+    wait("the datagram gets a response", DEADLINE, || {
+        ask_udp(&world.sites.client, at(SERVER, DNS), b"?", ATTEMPT).map(drop)
+    });
+
+    for host in ["london", "tokyo"] {
+        wait(&format!("{host} has recorded both ports"), DEADLINE, || {
+            let report: Vec<Value> =
+                world.cluster.operator.json(&["usage", "--since", "1d", "--by", "port", "--peer", host])?;
+            let rows = Vec::from_iter(report.iter().filter(|row| row["kind"] != "overhead"));
+            ensure!(rows.len() == 2 && rows[0]["port"] == "tcp/7" && rows[1]["port"] == "udp/53", "{report:?}");
+            ensure!(rows[0]["bytes"] == 4 * ROUND_BYTES && rows[1]["bytes_received"] != 0, "{report:?}");
+            Ok(())
+        });
+    }
 }

@@ -206,6 +206,7 @@ json_words! {
     pub enum Dimension {
         Client, "client";
         Destination, "destination";
+        Port, "port";
         Peer, "peer";
         Uplink, "uplink";
         Hour, "hour";

@@ -18,6 +18,8 @@ pub struct UsageRow {
     /// Address of the end that began the flows
     pub client: Option<String>,
     pub destination: Option<String>,
+    /// Protocol and port of the destination, such as tcp/5432 or icmp
+    pub port: Option<String>,
     /// Peer at the other end of the service
     #[schemars(with = "Option<Id>")]
     pub peer_id: Option<String>,
@@ -42,7 +44,7 @@ pub struct UsageReport {
     pub has_clients: bool,
     pub total_bytes: u64,
     pub rows: Vec<UsageRow>,
-    /// Whether the rows may lack traffic that was too small to keep its client, destination or peer
+    /// Whether the rows may lack traffic that was too small to keep its client, destination, port or peer
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     pub is_lower_bound: Option<bool>,

@@ -20,13 +20,14 @@ pub(crate) async fn get(r: Request) -> ApiResult {
     let (record, peers) = (r.node().usage_record(), r.node().store().read(|v| v.peers())?);
     let show = |Group { time, kind, account, bytes }| {
         let [bytes_sent, bytes_received] = bytes.map(|bytes| (kind <= RowKind::Other).then_some(bytes));
-        let Account { uplink, peer, client, destination, .. } = account;
+        let Account { uplink, peer, client, destination, port, .. } = account;
         let peer_name = peers.iter().find(|row| Some(row.peer_id) == peer).map(|row| row.display_name());
         UsageRow {
             kind: kind.text().to_owned(),
             time: text(time),
             client: text(client),
             destination: text(destination),
+            port: text(port),
             peer_id: text(peer),
             peer_name,
             uplink,
@@ -61,7 +62,7 @@ fn read(r: &Request) -> Result<UsageQuery, Refused> {
         since: UnixTime::from_secs(since - since % HOUR_S),
         until: UnixTime::from_secs(until),
         by: by.unwrap_or(vec![Dimension::Client]),
-        filter: Account { uplink, peer: via, client, destination, purpose: None },
+        filter: Account { uplink, peer: via, client, destination, ..Account::default() },
         limit: limit.unwrap_or(SHOWN_DEFAULT),
     })
 }

@@ -1,7 +1,7 @@
-//! Counts of bytes by client, destination, peer and uplink, in bounded space.
+//! Counts of bytes by client, destination, port, peer and uplink, in bounded space.
 
-use super::PeerId;
-use crate::model::{CollectMap, OrderBy};
+use super::{PeerId, Port};
+use crate::model::OrderBy;
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 
@@ -16,6 +16,9 @@ pub struct Account {
     pub peer: Option<PeerId>,
     pub client: Option<IpAddr>,
     pub destination: Option<IpAddr>,
+    /// The server's port. [`Stored`] keeps it.
+    #[serde(skip)]
+    pub port: Option<Port>,
     /// What the bytes were for, unless they are the traffic of a service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purpose: Option<AccountPurpose>,
@@ -30,12 +33,13 @@ pub enum AccountPurpose {
 }
 
 impl Account {
-    pub fn of(peer: PeerId, client: IpAddr, destination: IpAddr) -> Self {
+    pub fn of(peer: PeerId, client: IpAddr, destination: IpAddr, port: Port) -> Self {
         Self {
             uplink: None,
             peer: Some(peer),
             client: Some(client.to_canonical()),
             destination: Some(destination.to_canonical()),
+            port: Some(port),
             purpose: None,
         }
     }
@@ -44,18 +48,25 @@ impl Account {
         Self { peer: Some(peer), purpose: Some(purpose), ..Self::default() }
     }
 
+    /// Ranks the account by the detail that it would lose next, from 4 for its port to 1 for its peer.
     fn details(&self) -> usize {
+        if self.port.is_some() {
+            return 4;
+        }
         usize::from(self.peer.is_some()) + usize::from(self.client.is_some()) + usize::from(self.destination.is_some())
     }
 
     fn with_less_detail(self) -> Self {
+        if self.port.is_some() {
+            return Self { port: None, ..self };
+        }
         Self { peer: self.client.and(self.peer), client: self.destination.and(self.client), destination: None, ..self }
     }
 }
 
 /// The bytes that the client of each account has sent and received.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<(Account, [u64; 2])>", into = "Vec<(Account, [u64; 2])>")]
+#[serde(from = "Vec<(Stored, [u64; 2])>", into = "Vec<(Stored, [u64; 2])>")]
 pub struct Accounts(BTreeMap<Account, [u64; 2]>);
 
 impl Accounts {
@@ -74,17 +85,21 @@ impl Accounts {
     }
 
     /// Merges small accounts until at most `count` remain, plus one per uplink and purpose for the rest. Small accounts lose their
-    /// destination first, then their client and then their peer, so that a client with many small destinations stays known. No
-    /// byte is lost.
+    /// port first, then their destination, their client and their peer, so that a client with many small destinations stays known.
+    /// No byte is lost.
     pub fn shrink(&mut self, count: usize) {
-        for (details, kept) in [(3, count * 2 / 5), (2, count * 2 / 5), (1, count / 5)] {
+        let mut room = 0;
+        for (details, share) in [(4, count / 5), (3, count / 5), (2, count * 2 / 5), (1, count / 5)] {
             if self.0.len() <= count {
                 return;
             }
             let mut alike = Vec::from_iter(self.0.extract_if(.., |account, _| account.details() == details));
             alike.order_by_key(|(_, [sent, received])| Reverse(sent + received));
-            for (rank, (account, bytes)) in alike.into_iter().enumerate() {
-                self.insert(if rank < kept { account } else { account.with_less_detail() }, bytes);
+            // The places that accounts with more detail have left unused go to these.
+            room += share;
+            for (account, bytes) in alike {
+                self.insert(if room > 0 { account } else { account.with_less_detail() }, bytes);
+                room = room.saturating_sub(1);
             }
         }
     }
@@ -94,14 +109,41 @@ impl Accounts {
     }
 }
 
-impl From<Vec<(Account, [u64; 2])>> for Accounts {
-    fn from(list: Vec<(Account, [u64; 2])>) -> Self {
-        Self(list.into_iter().collect_map())
+/// An account in a file, where its ports break down its total. Release 0.7.0 adds to the same files while it drains after an
+/// upgrade, and would keep only one of several entries that differ in nothing but their port.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    #[serde(flatten)]
+    account: Account,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    ports: BTreeMap<Port, [u64; 2]>,
+}
+
+impl From<Vec<(Stored, [u64; 2])>> for Accounts {
+    fn from(list: Vec<(Stored, [u64; 2])>) -> Self {
+        let mut accounts = Self::default();
+        for (Stored { account, ports }, mut rest) in list {
+            for (port, bytes) in ports {
+                rest = [0, 1].map(|way| rest[way].saturating_sub(bytes[way]));
+                accounts.add(Account { port: Some(port), ..account.clone() }, bytes);
+            }
+            accounts.add(account, rest);
+        }
+        accounts
     }
 }
 
-impl From<Accounts> for Vec<(Account, [u64; 2])> {
+impl From<Accounts> for Vec<(Stored, [u64; 2])> {
     fn from(accounts: Accounts) -> Self {
-        accounts.0.into_iter().collect()
+        let mut totals = Accounts::default();
+        let mut ports = BTreeMap::<Account, BTreeMap<Port, [u64; 2]>>::new();
+        for (mut account, bytes) in accounts.0 {
+            if let Some(port) = account.port.take() {
+                ports.entry(account.clone()).or_default().insert(port, bytes);
+            }
+            totals.insert(account, bytes);
+        }
+        let stored = |(account, bytes)| (Stored { ports: ports.remove(&account).unwrap_or_default(), account }, bytes);
+        totals.0.into_iter().map(stored).collect()
     }
 }

@@ -77,7 +77,7 @@ pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{
     Denial, POLICY_RULES_MAX, Policy, PolicyError, PolicyPeer, PolicyRule, Sender, is_source_network, relations,
 };
-pub use ports::{Destination, Ports, PortsError};
+pub use ports::{Destination, Port, Ports, PortsError};
 pub use random::{Rng, rng_with_secrets_from};
 pub use service::{
     BANDWIDTH_MAX_MBPS, Contradiction, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, Service, ServiceBody,

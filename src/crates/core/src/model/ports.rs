@@ -157,6 +157,38 @@ fn parse_range(text: &str) -> Result<(u16, u16), &'static str> {
     if first <= last { Ok((first, last)) } else { Err("a range begins with its lower port") }
 }
 
+/// The protocol and the port of a server, written as `tcp/5432` or `icmp`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port(Entry);
+
+impl Port {
+    /// Only TCP and UDP keep their `number`, which is 0 if it is not known, as in a later fragment.
+    pub fn new(protocol: u8, number: u16) -> Self {
+        let has_number = number != 0 && matches!(protocol, TCP | UDP);
+        let (first, last) = if has_number { (number, number) } else { EVERY_PORT };
+        Self(Entry { protocol: if protocol == ICMP_V6 { ICMP } else { protocol }, first, last })
+    }
+}
+
+impl FromStr for Port {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        match parse_entry(text)?[..] {
+            [entry] => Ok(Self(entry)),
+            _ => Err("a port needs its protocol, as in tcp/443"),
+        }
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Ports(vec![self.0]).fmt(f)
+    }
+}
+
+as_text!(Port);
+
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_any() {

@@ -2,7 +2,7 @@
 
 use crate::stats::{Counters, OpenFlow, ServiceCounters};
 use arctic_core::{
-    model::{Account, Doubt, FlowCarrier, PeerId, ServiceId},
+    model::{Doubt, FlowCarrier, PeerId, ServiceId},
     routing::InlinePeer,
     wire::{inline::Flow, ip::TCP},
 };
@@ -139,7 +139,7 @@ impl Sighting<'_> {
 
         let mut bytes = [0; 2];
         bytes[usize::from(!to_target)] = self.seen.bytes as u64;
-        counters.flows.account(Account::of(self.seen.peer, ends.client.ip(), ends.destination.ip()), bytes);
+        counters.flows.account(ends.account(self.seen.peer), bytes);
         Placed { service: ends.service, to_target }
     }
 }

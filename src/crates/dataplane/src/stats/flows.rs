@@ -188,12 +188,8 @@ impl FlowTable {
 
     fn settle(&self, entry: &Entry) {
         if let Some((peer, accounted)) = &mut *lock(&entry.accounted) {
-            let (before, FlowEnds { client, destination, .. }) =
-                (std::mem::replace(accounted, entry.meter.totals()), entry.flow.ends);
-            self.account(
-                Account::of(*peer, client.ip(), destination.ip()),
-                [0, 1].map(|way| accounted[way] - before[way]),
-            );
+            let before = std::mem::replace(accounted, entry.meter.totals());
+            self.account(entry.flow.ends.account(*peer), [0, 1].map(|way| accounted[way] - before[way]));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
     stats::{Counters, Refusal, ServiceCounters},
 };
 use arctic_core::{
-    model::{Account, Destination, Mono, PeerId, ServiceId},
+    model::{Account, Destination, Mono, PeerId, Port, ServiceId},
     routing::{Forwarding, is_credible_client},
     wire::ip::{ICMP, ICMP_V6},
 };
@@ -25,7 +25,7 @@ use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
     gate::{self, Gate, Passed, Stop, tables::Tables, tcp::is_carried_as_packet},
-    packet::{End, Header, fragment, too_big},
+    packet::{End, Header, Role, fragment, too_big},
 };
 use std::{
     collections::BTreeMap,
@@ -163,7 +163,7 @@ impl Packets {
         let Some(as_sent) = received.header else { return self.refuse(TunnelRefusal::Malformed, None) };
         let mut header = as_sent;
         let verdict = gate::filter(&mut self.gate, Some(peer), &mut header, packet, out.now);
-        verdict.iter().for_each(|passed| self.account(&as_sent, passed));
+        verdict.iter().for_each(|passed| self.account(packet, &as_sent, passed));
         if let Some(denied) = self.gate.poll_denied() {
             let (ends, forwarding) = (ends_of(denied.flow, denied.service, self.local), self.gate.snapshot());
             let to = Destination { protocol: ends.protocol, ..Destination::tcp(ends.destination) };
@@ -245,7 +245,7 @@ impl Packets {
         match self.sessions.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, header, treatment) {
             Ok(()) => {
                 self.sent_last.insert(passed.peer, passed.service);
-                self.account(header, passed);
+                self.account(packet, header, passed);
                 self.note(passed);
             }
             Err(reason) => self.drop_passed(reason, passed),
@@ -304,11 +304,15 @@ impl Packets {
     }
 
     /// Adds a packet to the usage records. Pass the header as it is between the peers, with the client's real address.
-    fn account(&mut self, &Header { source, dest, .. }: &Header, passed: &Passed) {
+    fn account(&mut self, packet: &[u8], header: &Header, passed: &Passed) {
+        let (from, to) = match header.role(packet) {
+            Ok(Some(Role::Data { from, to })) => (from, to),
+            _ => (0, 0),
+        };
         let account = if passed.to_target {
-            Account::of(passed.peer, source, dest)
+            Account::of(passed.peer, header.source, header.dest, Port::new(header.protocol, to))
         } else {
-            Account::of(passed.peer, dest, source)
+            Account::of(passed.peer, header.dest, header.source, Port::new(header.protocol, from))
         };
         if account != self.unaccounted.0 {
             self.switch_account(account);

@@ -4,8 +4,8 @@ use crate::inline::InlineStatus;
 use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
-        Accounts, DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId,
-        SessionReport, SigningKey, TrafficClass, Transport, UnixTime,
+        Account, Accounts, DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, Port,
+        ServiceId, SessionReport, SigningKey, TrafficClass, Transport, UnixTime,
     },
     routing::Forwarding,
 };
@@ -238,6 +238,13 @@ pub struct FlowEnds {
     pub client: SocketAddr,
     /// The flow's destination. The port is 0 if the packets have none, as with non-initial fragments.
     pub destination: SocketAddr,
+}
+
+impl FlowEnds {
+    /// Returns the account of the usage record for this flow, whose other end is `peer`.
+    pub fn account(&self, peer: PeerId) -> Account {
+        Account::of(peer, self.client.ip(), self.destination.ip(), Port::new(self.protocol, self.destination.port()))
+    }
 }
 
 /// A flow that the data plane reports, which is one TCP connection or the datagrams between one client and one destination.

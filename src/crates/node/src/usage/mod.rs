@@ -59,8 +59,8 @@ impl Period {
     }
 
     fn without_addresses(mut self) -> Self {
-        for (account, bytes) in Vec::from(std::mem::take(&mut self.accounts)) {
-            self.accounts.add(Account { client: None, destination: None, ..account }, bytes);
+        for (account, bytes) in std::mem::take(&mut self.accounts).iter() {
+            self.accounts.add(Account { client: None, destination: None, ..account.clone() }, bytes);
         }
         self
     }

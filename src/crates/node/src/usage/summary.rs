@@ -81,14 +81,16 @@ impl<'a> Summary<'a> {
         fn fits<T: PartialEq>(wanted: &Option<T>, found: &Option<T>) -> bool {
             wanted.is_none() || wanted == found
         }
-        let (Account { uplink, peer, client, destination, .. }, UsageQuery { filter, by, .. }) = (account, self.query);
+        let (Account { uplink, peer, client, destination, port, .. }, UsageQuery { filter, by, .. }) =
+            (account, self.query);
         let by = |dimension| by.contains(&dimension);
         let may_fit = fits(&filter.uplink, uplink)
             && (peer.is_none() || fits(&filter.peer, peer))
             && (client.is_none() || fits(&filter.client, client))
             && (destination.is_none() || fits(&filter.destination, destination));
         let lacks_address = (client.is_none() && (filter.client.is_some() || by(Dimension::Client)))
-            || (destination.is_none() && (filter.destination.is_some() || by(Dimension::Destination)));
+            || (destination.is_none() && (filter.destination.is_some() || by(Dimension::Destination)))
+            || (port.is_none() && by(Dimension::Port));
         let lacks_peer = peer.is_none() && (filter.peer.is_some() || by(Dimension::Peer));
         self.is_lower_bound |=
             may_fit && ((kind == RowKind::Traffic && lacks_address) || (kind < RowKind::Overhead && lacks_peer));
@@ -101,13 +103,15 @@ impl<'a> Summary<'a> {
         }
         let is_vague = by(Dimension::Peer) && peer.is_none()
             || by(Dimension::Client) && client.is_none()
-            || by(Dimension::Destination) && destination.is_none();
+            || by(Dimension::Destination) && destination.is_none()
+            || by(Dimension::Port) && port.is_none();
         let start = if by(Dimension::Hour) { Some(hour) } else { by(Dimension::Day).then_some(hour - hour % 24) };
         let account = Account {
             uplink: uplink.clone().filter(|_| by(Dimension::Uplink)),
             peer: peer.filter(|_| by(Dimension::Peer)),
             client: client.filter(|_| by(Dimension::Client)),
             destination: destination.filter(|_| by(Dimension::Destination)),
+            port: port.filter(|_| by(Dimension::Port)),
             purpose: None,
         };
         let kind = if is_vague { kind.max(RowKind::Other) } else { kind };

@@ -4,6 +4,7 @@ use arctic_core::model::{AccountPurpose, PeerId, Rng};
 use std::net::{IpAddr, Ipv4Addr};
 
 const TODAY: u64 = 500_000;
+const HTTPS: &str = "tcp/443";
 
 fn at(hour: u64) -> UnixTime {
     UnixTime::from_secs(hour * 3600)
@@ -17,7 +18,10 @@ fn sample(flows: impl IntoIterator<Item = (u32, u32, u64)>) -> Period {
     let (mut period, peer) = (Period::default(), PeerId::mint(at(1), &mut Rng::from_seed([1; 32])));
     for (client, destination, bytes) in flows {
         period.accounts.add(
-            Account { uplink: Some("lte0".into()), ..Account::of(peer, address(client), address(destination)) },
+            Account {
+                uplink: Some("lte0".into()),
+                ..Account::of(peer, address(client), address(destination), HTTPS.parse().unwrap())
+            },
             [0, bytes],
         );
     }
@@ -141,4 +145,62 @@ fn relayed_traffic_and_speed_tests_keep_their_peers_and_their_kinds() {
     let rows = Vec::from_iter(answer.groups.iter().map(|group| (group.kind, group.bytes)));
     assert_eq!(rows, [(RowKind::Relayed, [700, 0]), (RowKind::SpeedTest, [0, 900])]);
     assert!(!answer.is_lower_bound && !answer.counts_bypass);
+}
+
+/// An hour as release 0.7.0 reads and writes it.
+#[derive(Serialize, Deserialize)]
+struct HourWithoutPorts {
+    accounts: Vec<(Account, [u64; 2])>,
+    wire: BTreeMap<String, u64>,
+    totals: BTreeMap<String, u64>,
+}
+
+// accepts: 128-2
+#[test]
+fn ports_are_told_apart_in_an_hour_that_is_shared_with_a_release_without_them() {
+    let directory = tempfile::tempdir().unwrap();
+    let (record, peer) = (UsageRecord::open(directory.path()), PeerId::from_bytes([1; 16]));
+    let stored = serde_json::json!({
+        "accounts": [[{ "uplink": null, "peer": peer, "client": address(1), "destination": address(2) }, [1, 2]]],
+        "wire": {}, "totals": {},
+    });
+    let mut period: Period = serde_json::from_value(stored).unwrap();
+    for (port, bytes) in [("tcp/873", 9000), ("tcp/5432", 500), ("icmp", 60)] {
+        period.accounts.add(Account::of(peer, address(1), address(2), port.parse().unwrap()), [bytes, 0]);
+    }
+    record.add(at(TODAY), period, []);
+    record.save(Mono::default(), true).unwrap();
+
+    let answer = ask(&record, Dimension::Port, Account::default());
+    let row = |group: &Group| format!("{} {:?} {:?}", group.kind, group.account.port, group.bytes);
+    assert_eq!(
+        Vec::from_iter(answer.groups.iter().map(row)),
+        [
+            "traffic Some(tcp/873) [9000, 0]",
+            "traffic Some(tcp/5432) [500, 0]",
+            "traffic Some(icmp) [60, 0]",
+            "other None [1, 2]"
+        ]
+    );
+    assert!(answer.is_lower_bound);
+
+    let old: HourWithoutPorts = serde_json::from_value(serde_json::json!(record.files.read(TODAY))).unwrap();
+    assert_eq!(Vec::from_iter(old.accounts.iter().map(|(_, bytes)| *bytes)), [[9561, 2]]);
+}
+
+#[test]
+fn a_port_scan_hides_neither_a_large_port_nor_a_destination() {
+    let directory = tempfile::tempdir().unwrap();
+    let (record, mut period) = (UsageRecord::open(directory.path()), sample([(1, 2, 9_000_000), (1, 3, 100)]));
+    for number in 1..=u16::MAX {
+        let port = arctic_core::model::Port::new(arctic_core::wire::ip::UDP, number);
+        period.accounts.add(Account::of(PeerId::from_bytes([1; 16]), address(4), address(5), port), [60, 0]);
+    }
+    record.add(at(TODAY), period, []);
+    record.save(Mono::default(), true).unwrap();
+
+    let largest = ask(&record, Dimension::Port, Account::default()).groups.remove(0);
+    assert_eq!((largest.account.port, largest.bytes), (HTTPS.parse().ok(), [0, 9_000_000]));
+    let by_destination = ask(&record, Dimension::Destination, Account::default());
+    assert_eq!((by_destination.groups.len(), by_destination.is_lower_bound), (3, false));
 }

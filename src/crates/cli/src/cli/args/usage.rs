@@ -10,7 +10,7 @@ use std::net::IpAddr;
 pub struct UsageArgs {
     /// What to group the bytes by, separated by commas
     #[arg(long, value_name = "FIELD", value_delimiter = ',', default_value = "client")]
-    #[arg(value_parser = ["client", "destination", "peer", "uplink", "hour", "day"])]
+    #[arg(value_parser = ["client", "destination", "port", "peer", "uplink", "hour", "day"])]
     pub by: Vec<String>,
     /// Day, which is local in a table at a terminal and otherwise in UTC: a date such as 2026-01-31, yesterday, or the last one of a weekday such as tuesday [default: today]
     #[arg(long, value_name = "DAY", value_parser = |text: &str| parse_day(text, SystemClock::new().unix()).map(|_| text.to_owned()))]
@@ -36,7 +36,7 @@ pub struct UsageArgs {
     /// Count only the traffic of this uplink
     #[arg(long, value_name = "INTERFACE")]
     pub uplink: Option<String>,
-    /// Number of clients, destinations or peers to list; one row sums up the others
+    /// Number of clients, destinations, ports or peers to list; one row sums up the others
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub limit: u32,
 }

@@ -26,6 +26,7 @@ const ROW: Noun<Received<UsageRow>> = Noun::of_response(&[
     Column::new("RECEIVED", key!(UsageRow.bytes_received), |row, _, _| {
         row.bytes_received.map_or("-".into(), bytes_text)
     }),
+    Column::new("PORT", key!(UsageRow.port), |row, _, _| or_else(&row.port, "-")),
 ]);
 
 /// The period and the grouping of one request.
