@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use anyhow::ensure;
-use netns_tests::agent::{Agent, Cli};
+use netns_tests::agent::{Agent, Cli, http_get};
 use netns_tests::datagram::ask_udp;
-use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::topology::{API_PORT, CLIENT, Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::world::{ATTEMPT, DEADLINE, DNS, ECHO_PORT, PRODUCT, World, wait};
 use serde_json::{Value, json};
 
@@ -107,4 +107,64 @@ fn both_hosts_tell_the_ports_of_one_server_apart() {
             Ok(())
         });
     }
+}
+
+/// Returns the sum of the samples of one of london's metrics.
+fn metric(world: &World, name: &str) -> anyhow::Result<usize> {
+    let (_, page) = http_get(&world.sites.london, ([127, 0, 0, 1], API_PORT).into(), "/metrics")?;
+    let samples = page.lines().filter(|line| line.starts_with(&format!("arctic_{name}{{")));
+    samples.map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<usize>()?)).sum()
+}
+
+/// Waits until london has this many open connections, in the list of flows and in the metrics, and returns their IDs.
+#[track_caller]
+fn wait_for_connections(world: &World, count: usize) -> Vec<String> {
+    let mut ids = vec![];
+    wait(&format!("london shows {count} connections"), DEADLINE, || {
+        let flows: Vec<Value> = world.cluster.operator.json(&["flows", "--state", "open", "--peer", "london"])?;
+        ensure!(flows.len() == count && metric(world, "service_connections")? == count, "{flows:?}");
+        ensure!(flows.iter().all(|flow| flow["caveat"].is_null()), "tokyo has not contributed: {flows:?}");
+        ids = flows.iter().map(|flow| flow["id"].to_string()).collect();
+        Ok(())
+    });
+    ids.sort();
+    ids
+}
+
+// accepts: 128-2
+#[test]
+fn connections_that_outlast_reloads_stay_in_the_flows_the_usage_and_the_metrics() {
+    require!(PRODUCT);
+    let mut world = World::new("usage-draining", Profile::CLEAN);
+    let first = connect(&world);
+    echo_one_round(&first);
+    let first_ids = wait_for_connections(&world, 2);
+
+    let _old = [world.cluster.london.reload().unwrap(), world.cluster.tokyo.reload().unwrap()];
+    assert_eq!(wait_for_connections(&world, 2), first_ids);
+    let second = connect(&world);
+    echo_one_round(&second);
+    let _middle = world.cluster.london.reload().unwrap();
+    wait_for_connections(&world, 4);
+    let busiest: Value = world.cluster.operator.json(&["api", "GET", "/v1/flows?busiest=true&limit=3"]).unwrap();
+    assert_eq!((busiest["flows"].as_array().unwrap().len(), &busiest["open"]), (3, &json!(4)));
+
+    let wait_for_metrics = |rounds: usize| {
+        // Each round sends its bytes both ways on two connections.
+        let payload = rounds * 4 * ROUND_BYTES;
+        wait("the metrics count the bytes since the last reload", DEADLINE, || {
+            let counted = [metric(&world, "service_bytes_total")?, metric(&world, "peer_wire_bytes_total")?];
+            ensure!(counted[0] == payload && counted[1] > payload, "{counted:?}");
+            Ok(())
+        });
+    };
+    (0..10).for_each(|_| [&first, &second].into_iter().for_each(echo_one_round));
+    wait_for_metrics(20);
+    wait_for_rounds(&world, 22);
+
+    // The old processes exit before their next periodic report.
+    [first, second].iter().for_each(echo_one_round);
+    wait_for_connections(&world, 0);
+    wait_for_metrics(22);
+    wait_for_rounds(&world, 24);
 }

@@ -190,7 +190,7 @@ impl Node {
 
     /// Returns a future that keeps recording the usage of the old process of a reload until `drained` is cancelled.
     pub fn record_usage_until(&self, drained: tokio_util::sync::CancellationToken) -> impl Future<Output = ()> + use<> {
-        self.inner.diagnostics.figures.recorder.clone().record_usage_until(drained)
+        self.inner.shared.recorder.clone().record_usage_until(drained)
     }
 
     /// Returns the name and the license that an agent had before it lost its database.

@@ -2,6 +2,7 @@
 
 use crate::{Wait, WaitTimes};
 use arctic_core::model::Mono;
+use serde::{Deserialize, Serialize};
 use std::{mem::take, time::Duration};
 
 /// The recent times of a flow cover between one and two periods of this length.
@@ -10,7 +11,7 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(5);
 const UNUSED_WEIGHT: Duration = Duration::from_secs(1);
 
 /// A stretch of a flow's life at one agent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Period {
     pub times: WaitTimes,
     /// The bytes that the local client or server has sent.

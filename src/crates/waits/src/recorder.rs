@@ -9,7 +9,8 @@ use crate::{
     ledger::{Ledger, PERIOD},
     pace::Pace,
 };
-use arctic_core::model::{Mono, words};
+use arctic_core::model::{Mono, json_words};
+use serde::{Deserialize, Serialize};
 use std::{mem::take, time::Duration};
 
 /// Unacknowledged data counts as held up once the flow has been silent for this long, plus two RTTs.
@@ -28,7 +29,7 @@ const SATURATED_SHARE: f64 = 0.7;
 /// Checks that are further apart show that the flow, or the whole agent, has not run in between.
 const CHECK_GAP_MAX: Duration = Duration::from_secs(2);
 
-words! {
+json_words! {
     pub enum End {
         Client, "client";
         Server, "server";
@@ -88,14 +89,14 @@ pub enum Shortage {
     Starved,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
     pub last_sender: End,
     pub length: Duration,
 }
 
 /// What one agent has seen of a flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The end at this agent's site.
     pub local: End,

@@ -64,6 +64,12 @@ impl WaitTimes {
         *micros = micros.saturating_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     }
 
+    /// Returns the time that was added since `earlier`.
+    pub fn since(&self, earlier: &Self) -> Self {
+        let micros = std::array::from_fn(|wait| self.micros[wait].saturating_sub(earlier.micros[wait]));
+        Self { micros, responses: self.responses.saturating_sub(earlier.responses) }
+    }
+
     /// Moves up to `most` of one state's time to another.
     pub(crate) fn shift(&mut self, most: Duration, from: Wait, to: Wait) {
         let time = most.min(self.of(from));

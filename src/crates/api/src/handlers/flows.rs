@@ -56,5 +56,5 @@ pub(crate) async fn list(r: Request) -> ApiResult {
 }
 
 pub(crate) async fn serve_peer(r: Request) -> ApiResult {
-    Ok(ApiAnswer::encoded(flows::reports::respond(r.node(), r.peer()?, &r.body)?))
+    Ok(ApiAnswer::encoded(flows::reports::respond(r.node(), r.peer()?, &r.body).await?))
 }

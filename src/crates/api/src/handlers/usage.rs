@@ -17,6 +17,7 @@ const SHOWN_DEFAULT: usize = 20;
 
 pub(crate) async fn get(r: Request) -> ApiResult {
     let query = read(&r)?;
+    r.node().engines().draining.save_usage().await;
     let (record, peers) = (r.node().usage_record(), r.node().store().read(|v| v.peers())?);
     let show = |Group { time, kind, account, bytes }| {
         let [bytes_sent, bytes_received] = bytes.map(|bytes| (kind <= RowKind::Other).then_some(bytes));

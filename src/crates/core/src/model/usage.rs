@@ -1,6 +1,7 @@
 //! What the traffic with a peer has used of the network (operations.md §4).
 
 use super::PeerId;
+use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -10,7 +11,7 @@ use std::{
 const UDP_HEADER_BYTES: u64 = 8;
 
 /// Counts of the traffic with one peer. The bytes are those of whole IP packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub bytes_sent: u64,
     pub bytes_received: u64,

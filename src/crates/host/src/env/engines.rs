@@ -10,6 +10,7 @@ use arctic_core::{
     routing::Forwarding,
 };
 use arctic_waits::{Record, WaitTimes};
+use serde::{Deserialize, Serialize};
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -180,7 +181,7 @@ pub struct MeasuredStream {
 }
 
 /// The number of payload bytes carried and the current throughput, for each direction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Carried {
     pub bytes_to_target: u64,
     pub bytes_to_source: u64,
@@ -228,7 +229,7 @@ pub type Traffic = BTreeMap<ServiceId, ServiceTraffic>;
 pub type CutOff = BTreeSet<(ServiceId, PeerId)>;
 
 /// The client and the destination of a flow, and the service, target peer and transport that carry it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowEnds {
     pub service: ServiceId,
     pub target: PeerId,
@@ -248,7 +249,7 @@ impl FlowEnds {
 }
 
 /// A flow that the data plane reports, which is one TCP connection or the datagrams between one client and one destination.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     /// The flow's ID, which is unique among all flows since the data plane started.
     pub number: u64,
@@ -264,7 +265,7 @@ pub struct Flow {
 }
 
 /// What this agent has observed of one TCP flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedFlow {
     /// The same number as in [`Flow`].
     pub number: u64,
@@ -278,7 +279,7 @@ pub struct ObservedFlow {
 }
 
 /// Selects which flows to list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowFilter {
     pub service: Option<ServiceId>,
     pub state: Option<FlowState>,
@@ -288,7 +289,7 @@ pub struct FlowFilter {
     pub limit: usize,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Flows {
     /// The flows that match the filter, starting with the flow that began or ended most recently.
     pub flows: Vec<Flow>,

@@ -1,11 +1,13 @@
 //! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
 
+use crate::process::handover::{Draining, Listing};
 use arctic_core::model::{PeerId, ServiceId, SessionReport, TrafficClass, Transport, lock};
 use arctic_host::{
-    env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic},
+    env::{Choice, CutOff, Dialled, FlowFilter, Flows, ObservedFlow, Questions, RunningEngines, Traffic},
     inline::InlineStatus,
 };
 use arctic_reconcile::Publisher;
+use arctic_waits::WaitTimes;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -26,6 +28,8 @@ pub struct EngineHandle {
     pub reached_by_successor: watch::Sender<BTreeSet<PeerId>>,
     /// What the engines do as an inline server. It can be watched before they have started.
     pub inline_status: watch::Sender<InlineStatus>,
+    /// The old processes that still carry connections after a reload.
+    pub draining: Draining,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// The engines that are draining after a reload. They have released their ports but still carry open connections.
     retired: Mutex<Option<Box<dyn RunningEngines>>>,
@@ -49,9 +53,24 @@ impl EngineHandle {
         lock(&self.questions).clone()
     }
 
-    /// Returns the flows through this agent, including those that were rejected.
+    /// Returns the flows through this process, including those that were rejected.
     pub fn flows(&self, filter: &FlowFilter) -> Flows {
         self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
+    }
+
+    /// Returns the flows of this process that pass `filter`, with what they wait for.
+    pub(crate) fn listing(&self, start_id: &str, filter: &FlowFilter) -> Listing {
+        let found = self.flows(filter);
+        let numbers = BTreeSet::from_iter(found.flows.iter().map(|flow| flow.number));
+        let mut observed = self.observed_flows(&found.flows.iter().map(|flow| flow.ends.client).collect());
+        observed.retain(|flow| numbers.contains(&flow.number));
+        Listing { start_id: start_id.to_owned(), found, observed }
+    }
+
+    /// Returns what this process has observed of the TCP flows of these clients.
+    pub(crate) fn observed_flows(&self, clients: &BTreeSet<SocketAddr>) -> Vec<ObservedFlow> {
+        let Some(engines) = self.questions() else { return vec![] };
+        engines.observed_flows(&|ends| clients.contains(&ends.client))
     }
 
     /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
@@ -76,9 +95,18 @@ impl EngineHandle {
         self.questions()?.session(peer)
     }
 
-    /// Returns the traffic that the engines have carried for each service since they started.
+    /// Returns what this host has carried for each service since this process started. Draining processes count too.
     pub fn traffic(&self) -> Traffic {
-        self.questions().map(|engines| engines.traffic()).unwrap_or_default()
+        let mut traffic = self.questions().map(|engines| engines.traffic()).unwrap_or_default();
+        self.draining.add_traffic(&mut traffic);
+        traffic
+    }
+
+    /// Like [`Self::traffic`], for the time that the TCP flows of each service have waited.
+    pub fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes> {
+        let mut waits = self.questions().map(|engines| engines.waits_by_service()).unwrap_or_default();
+        self.draining.add_waits(&mut waits);
+        waits
     }
 
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.

@@ -13,7 +13,7 @@ pub(crate) use member::SharedMember;
 use super::{
     events::{Events, audit::AuditLog},
     process::{config::Config, lifecycle::Lifecycle},
-    usage::UsageRecord,
+    usage::{Recorder, UsageRecord},
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::Findings;
@@ -49,6 +49,7 @@ pub struct Shared {
     pub engines: Arc<EngineHandle>,
     pub usage: Arc<UsageMeter>,
     pub record: Arc<UsageRecord>,
+    pub recorder: Arc<Recorder>,
     /// The status that the reconcilers report. It has the default value until they run.
     pub status: Arc<watch::Sender<Status>>,
     pub events: Arc<Events>,
@@ -59,6 +60,8 @@ impl Shared {
     pub fn new(env: Env, config: Config, store: Store, findings: Findings, trust_roots: TrustRoots) -> Self {
         let config = Arc::new(config);
         let local = Arc::new(LocalPeer::new(&env, config.clone(), trust_roots));
+        let (engines, usage) = (Arc::<EngineHandle>::default(), Arc::<UsageMeter>::default());
+        let record = Arc::new(UsageRecord::open(&config.data_dir));
         Self {
             lifecycle: Arc::default(),
             member: Arc::new(SharedMember::new(env.clock.clone(), local.clone())),
@@ -67,9 +70,10 @@ impl Shared {
             guards: Arc::new(GuardFile::new(&config.data_dir, findings.clone())),
             exceptions: watch::Sender::default(),
             escaped: Arc::default(),
-            engines: Arc::default(),
-            usage: Arc::default(),
-            record: Arc::new(UsageRecord::open(&config.data_dir)),
+            recorder: Arc::new(Recorder::new(env.clock.clone(), usage.clone(), engines.clone(), record.clone())),
+            engines,
+            usage,
+            record,
             status: Arc::default(),
             events: Arc::new(Events::open(&config.data_dir, local.start_id(), env.clock.clone())),
             audit: Arc::new(AuditLog::new(&config.data_dir)),

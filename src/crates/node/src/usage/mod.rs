@@ -135,11 +135,11 @@ impl UsageRecord {
         }
     }
 
-    /// Saves the record if a save is due or `is_last` is set. Hours that cannot be written stay in memory for the next save.
-    pub fn save(&self, now: Mono, is_last: bool) -> io::Result<()> {
+    /// Saves the record if a save is due or `must_save` is set. Hours that cannot be written stay in memory for the next save.
+    pub fn save(&self, now: Mono, must_save: bool) -> io::Result<()> {
         let mut state = lock(&self.state);
         let is_busy = state.unsaved.values().map(Period::bytes).sum::<u64>() >= SAVE_BYTES;
-        if now - *state.saved_at.get_or_insert(now) < if is_busy { SAVE_AFTER } else { IDLE_SAVE_AFTER } && !is_last {
+        if now - *state.saved_at.get_or_insert(now) < if is_busy { SAVE_AFTER } else { IDLE_SAVE_AFTER } && !must_save {
             return Ok(());
         }
         state.saved_at = Some(now);

@@ -179,7 +179,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
 
 /// Adds what the flows of each service wait for, once the service has had a TCP flow.
 fn waits(page: &mut Page, node: &Node, own: PeerId, services: &[Service], rows: &[Row]) {
-    let observed = node.engines().questions().map(|observer| observer.waits_by_service()).unwrap_or_default();
+    let observed = node.engines().waits_by_service();
     let mut sums = rows.iter().map(|((id, _), ..)| (id.clone(), WaitTimes::default())).collect_map();
     for (service, times) in services.iter().filter_map(|service| Some((service, observed.get(&service.id)?))) {
         // A service without a row of its own counts in the row of its source peer.
@@ -187,7 +187,9 @@ fn waits(page: &mut Page, node: &Node, own: PeerId, services: &[Service], rows: 
         *sums.entry(id.unwrap_or_else(|| service.body.source_peer_id.to_string())).or_default() += *times;
     }
     let mut samples = vec![];
-    for row @ ((id, _), service, _) in rows.iter().filter(|(.., traffic)| traffic.opened > 0) {
+    // A flow that has outlasted a reload waits without having been opened by this process.
+    let has_had_flow = |((id, _), _, traffic): &&Row| traffic.opened > 0 || !sums[id].total().is_zero();
+    for row @ ((id, _), service, _) in rows.iter().filter(has_had_flow) {
         for (cause, time) in own_waits(&sums[id], service.body.source_peer_id == own) {
             samples.push(([labels(row), vec![("cause", cause.text())]].concat(), time.as_secs_f64()));
         }

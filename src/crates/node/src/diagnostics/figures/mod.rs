@@ -55,7 +55,7 @@ pub struct Figures {
     transfers: Mutex<BTreeMap<PeerId, TransferGauge>>,
     history: History<Interval>,
     uplinks: Arc<Uplinks>,
-    pub recorder: Arc<Recorder>,
+    recorder: Arc<Recorder>,
 }
 
 impl Figures {
@@ -69,7 +69,7 @@ impl Figures {
             uplinks: uplinks.clone(),
             engines: shared.engines.clone(),
             transfers: Mutex::default(),
-            recorder: Recorder::new(shared),
+            recorder: shared.recorder.clone(),
             ledger: Mutex::new(Ledger::new(shared.env.clock.mono())),
             history: History::open_with_capacity(shared.config.data_dir.join("peer-history.jsonl"), INTERVALS_MAX),
         })
@@ -145,9 +145,13 @@ impl Figures {
 
     /// Takes a sample, and returns the interval that ends with it, if any.
     fn sample(&self, is_last: bool) -> Option<Interval> {
-        let (used, now) = (self.usage.take(), self.clock.mono());
+        let (mut used, now) = (self.usage.take(), self.clock.mono());
         self.recorder.sample(&used, Some(self.uplinks.statuses()), is_last);
         self.sample_transfers(&used, now);
+        // Draining processes write to the usage record themselves, so their bytes are added only now.
+        for (peer, usage) in self.engines.draining.take_wire() {
+            *used.entry(peer).or_default() += usage;
+        }
         // Ignore the RTT of an unhealthy peer, because its link keeps the last RTT through an outage.
         let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
         let mut ledger = lock(&self.ledger);

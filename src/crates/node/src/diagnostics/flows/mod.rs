@@ -12,7 +12,7 @@ mod paths;
 pub mod reports;
 
 use super::decisions::{Crossing, Policies};
-use crate::Node;
+use crate::{Node, process::handover::Listing};
 use advice::Wording;
 use arctic_api_types::{
     requests::PROTOCOLS,
@@ -20,19 +20,21 @@ use arctic_api_types::{
 };
 use arctic_core::{
     model::{
-        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, Refused, ServiceBody, ServiceId,
+        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, OrderBy, PeerId, Refused, ServiceBody, ServiceId,
         is_inline_service,
     },
     wire::{ip::TCP, stream::StreamRefusal},
 };
-use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter};
+use arctic_host::env::{Carried, Flow, FlowFilter, ObservedFlow};
 use arctic_store::StoreError;
 use arctic_waits::{Observation, Verdict, triage};
 use hubs::{HubWay, Suggestions};
 use paths::{PathFacts, Paths};
-use reports::{Missing, PeerReports};
+use reports::{Key, Missing, PeerReports};
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    iter::once,
     sync::Arc,
     time::Duration,
 };
@@ -47,22 +49,47 @@ struct Judged {
     missing: Option<(PeerId, Missing)>,
 }
 
-/// Returns the verdicts on the TCP flows among `flows`, by the number of the flow.
+/// The flows of this process and of those that are draining after a reload.
+#[derive(Default)]
+struct Found {
+    /// Each flow with its ID.
+    flows: Vec<(String, Flow)>,
+    observed: Vec<ObservedFlow>,
+    open: usize,
+}
+
+async fn find(node: &Node, filter: &FlowFilter) -> Found {
+    let draining = node.engines().draining.flows(filter).await;
+    let is_merged = !draining.is_empty();
+    let mut all = Found::default();
+    for Listing { start_id, found, observed } in once(node.engines().listing(node.start_id(), filter)).chain(draining) {
+        all.flows.extend(found.flows.into_iter().map(|flow| (format!("{start_id}-{}", flow.number), flow)));
+        all.observed.extend(observed);
+        all.open += found.open;
+    }
+    if !is_merged {
+        return all;
+    }
+
+    if filter.busiest {
+        all.flows.order_by_key(|(_, flow)| Reverse(flow.carried.bps_to_target + flow.carried.bps_to_source));
+    } else {
+        all.flows.order_by_key(|(_, flow)| Reverse(flow.ended_at.unwrap_or(flow.started_at)));
+    }
+    all.flows.truncate(filter.limit);
+    let kept = BTreeSet::from_iter(all.flows.iter().map(|(_, flow)| (flow.number, flow.ends.client)));
+    all.observed.retain(|flow| kept.contains(&(flow.number, flow.ends.client)));
+    all
+}
+
 async fn judge(
     node: &Node,
     own_id: PeerId,
     peer_reports: &Arc<PeerReports>,
-    flows: &[Flow],
-) -> Result<BTreeMap<u64, Judged>, StoreError> {
-    let numbers = BTreeSet::from_iter(flows.iter().map(|flow| flow.number));
-    let clients = BTreeSet::from_iter(flows.iter().map(|flow| flow.ends.client));
-    let is_listed = |ends: &FlowEnds| clients.contains(&ends.client);
-    let mut observed =
-        node.engines().questions().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
-    observed.retain(|flow| numbers.contains(&flow.number));
-
-    let paths = Paths::read(node, own_id, &observed)?;
-    let reports = peer_reports.fetch(node, &observed).await;
+    observed: &[ObservedFlow],
+) -> Result<BTreeMap<Key, Judged>, StoreError> {
+    let paths = Paths::read(node, own_id, observed)?;
+    let reports = peer_reports.fetch(node, observed).await;
 
     let judged = observed.iter().zip(reports).filter_map(|(flow, report)| {
         let verdict = triage(&flow.record, report.times.ok(), !flow.is_open)?;
@@ -70,7 +97,7 @@ async fn judge(
         let path = paths.facts(flow, verdict.main_sender == flow.record.local, &report.paths);
         let hub_ways = paths.hub_ways(flow, &verdict, &report.paths);
         let missing = report.times.err().map(|why| (flow.peer, why));
-        Some((flow.number, Judged { verdict, source, path, hub_ways, missing }))
+        Some(((flow.number, flow.ends.client), Judged { verdict, source, path, hub_ways, missing }))
     });
     Ok(judged.collect_map())
 }
@@ -88,31 +115,31 @@ pub async fn list(
 ) -> Result<FlowList, Refused> {
     let names =
         node.store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
-    let found = node.engines().flows(filter);
+    let found = find(node, filter).await;
+    let listed = || found.flows.iter().map(|(_, flow)| flow);
     // Load only the services that these flows use, because there may be a thousand others.
-    let used: BTreeSet<ServiceId> = found.flows.iter().map(|flow| flow.ends.service).collect();
+    let used: BTreeSet<ServiceId> = listed().map(|flow| flow.ends.service).collect();
     let services: BTreeMap<ServiceId, ServiceBody> = node.store().read::<_, StoreError>(|v| {
         let found = used.into_iter().filter_map(|id| v.service(id).transpose());
         found.map(|service| service.map(|service| (service.id, service.body))).collect()
     })?;
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
-    let policies = found.flows.iter().any(is_denied).then(|| Policies::read(node)).transpose()?;
+    let policies = listed().any(is_denied).then(|| Policies::read(node)).transpose()?;
     let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
-    let targets =
-        BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
+    let targets = BTreeSet::from_iter(listed().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
     let sessions = targets.into_iter().filter_map(|id| Some((id, node.engines().session(id)?))).collect_map();
-    let verdicts = judge(node, own_id, peer_reports, &found.flows).await?;
+    let verdicts = judge(node, own_id, peer_reports, &found.observed).await?;
     let has_hub_ways = verdicts.values().any(|judged| !judged.hub_ways.is_empty());
     let suggestions = has_hub_ways.then(|| Suggestions::read(node, &names)).transpose()?;
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
     let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
-    let show = |mut flow: Flow| {
+    let show = |(id, mut flow): (String, Flow)| {
         let way = services
             .get(&flow.ends.service)
             .filter(|service| is_inline_service(service))
             .and_then(|_| take_way(&mut flow));
-        let judged = verdicts.get(&flow.number);
+        let judged = verdicts.get(&(flow.number, flow.ends.client));
         let hub = judged.and_then(|judged| suggestions.as_ref()?.hub_for(&flow.ends, &judged.hub_ways));
         let explained = judged.map(|judged| {
             let wording = Wording {
@@ -141,7 +168,7 @@ pub async fn list(
         let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from: own_id, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
         responses::Flow {
-            id: format!("{}-{}", node.start_id(), flow.number),
+            id,
             service_id: flow.ends.service.to_string(),
             service_name: services.get(&flow.ends.service).map(|service| service.name.clone()),
             client: flow.ends.client.to_string(),

@@ -4,12 +4,12 @@
 
 use super::measurements::{Measurements, possible_hubs};
 use crate::{Node, PeerRequest};
-use arctic_core::model::{Code, CollectMap, Mono, PeerId, PeerStatus, Refused, lock};
-use arctic_host::env::{FlowEnds, ObservedFlow};
+use arctic_core::model::{Code, Mono, PeerId, PeerStatus, Refused, lock};
+use arctic_host::env::ObservedFlow;
 use arctic_waits::WaitTimes;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -88,8 +88,8 @@ impl Kept {
     }
 }
 
-/// A flow's number and client. The number alone repeats if the data plane restarts.
-type Key = (u64, SocketAddr);
+/// A flow's number and client. The number alone repeats if the data plane restarts, and among the processes of a reload.
+pub(super) type Key = (u64, SocketAddr);
 
 fn key(flow: &ObservedFlow) -> Key {
     (flow.number, flow.ends.client)
@@ -167,12 +167,14 @@ async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Respon
 }
 
 /// Returns the response to `POST /v1/gossip/flows`. A peer learns only about the flows of which it is the other end.
-pub fn respond(node: &Node, peer: PeerId, request: &[u8]) -> Result<Vec<u8>, Refused> {
+pub async fn respond(node: &Node, peer: PeerId, request: &[u8]) -> Result<Vec<u8>, Refused> {
     let asked: Message<Asked> = serde_json::from_slice(request)
         .map_err(|e| Refused::new(Code::InvalidRequest, format!("malformed request: {e}")))?;
-    let mut found = asked.flows.iter().map(|flow| ((flow.0, flow.1), vec![])).collect_map();
-    let is_asked = |ends: &FlowEnds| found.contains_key(&(ends.client, ends.destination));
-    let observed = node.engines().questions().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
+    let clients = BTreeSet::from_iter(asked.flows.iter().map(|flow| flow.0));
+    let mut observed = node.engines().observed_flows(&clients);
+    observed.extend(node.engines().draining.observed_flows(clients).await);
+
+    let mut found = BTreeMap::<_, Vec<_>>::new();
     for flow in observed.into_iter().filter(|flow| flow.peer == peer) {
         found.entry((flow.ends.client, flow.ends.destination)).or_default().push(flow);
     }

@@ -2,9 +2,11 @@
 //! reads them too.
 
 use arctic_core::{
-    model::{CollectMap, DataPorts, PeerId, PublicKey, ServiceId},
+    model::{CollectMap, DataPorts, PeerId, PublicKey, ServiceId, UsageByPeer},
     routing::Forwarding,
 };
+use arctic_host::env::{Carried, FlowFilter, Flows, ObservedFlow};
+use arctic_waits::WaitTimes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,6 +44,40 @@ pub(crate) enum Request {
     /// Tells an old process that is draining after a reload which peers and services it may keep carrying connections
     /// for. There is no response.
     Trusts(Trusted),
+    /// Makes a draining process send its [`Counters`] every second, and once more before it exits. Version 0.7.0 closes the
+    /// connection at this request and at the following ones.
+    Follow,
+    /// Asks a draining process for a [`Listing`] of its flows.
+    Flows(FlowFilter),
+    /// Asks a draining process what the TCP flows of these clients wait for ([`ObservedFlow`]).
+    Observed(BTreeSet<SocketAddr>),
+    /// Makes a draining process write what it has carried so far to the usage record.
+    SaveUsage,
+}
+
+/// What a process has carried. Only the growth of the totals matters to the process that follows them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Counters {
+    pub services: BTreeMap<ServiceId, ServiceCounters>,
+    pub wire: UsageByPeer,
+}
+
+/// A draining process accepts no connections and tunnels no packets, so no other counter of a service changes.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct ServiceCounters {
+    pub carried: Carried,
+    pub connections: u64,
+    pub waits: WaitTimes,
+}
+
+/// The flows of one process that pass a filter.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    /// The ID of the process's run, with which the IDs of its flows begin.
+    pub start_id: String,
+    pub found: Flows,
+    /// What the TCP flows among them wait for.
+    pub observed: Vec<ObservedFlow>,
 }
 
 /// The status that an agent reports on its control socket.

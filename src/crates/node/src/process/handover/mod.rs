@@ -26,6 +26,8 @@
 //!     |== "reach" (a second connection) =======>|
 //!     |   From now on it forwards the           |
 //!     |   datagrams of the old kcp sessions.    |
+//!     |== "follow" (a third connection) =======>|
+//!     |<--------------- counters, each second --|
 //!  Waits until its own API responds.            |
 //!     |-- "serves" ---------------------------->|                                   Draining
 //!     |                                     Tells systemd the new main PID.
@@ -37,11 +39,13 @@
 //!
 //! The engines and the API start independently, so "reach" may also come after "serves". If the new process dies
 //! between "retire" and "serves", the old one starts again with its old program and settings. Several reloads in a row
-//! can leave several draining processes, and the newest process sends "reach" and "trusts" to all of them.
+//! can leave several draining processes, and the newest process sends "reach", "follow" and "trusts" to all of them. It also
+//! asks them for their flows and their usage whenever an operator does.
 //!
 //! Each process plays both roles: it is the new process when it starts, and the old one at the next reload.
 
 mod client;
+mod draining;
 mod messages;
 mod new_process;
 mod old_process;
@@ -50,6 +54,8 @@ mod simulated;
 mod tests;
 
 pub use client::{Other, agent_processes};
+pub use draining::Draining;
+pub(crate) use messages::Listing;
 pub use messages::{Running, State};
 pub use new_process::NewProcess;
 pub(crate) use new_process::Predecessors;
@@ -70,12 +76,26 @@ pub struct Handover {
     _reporting: AbortOnDropHandle<()>,
 }
 
+/// Counts what the draining process `pid` carries, until it exits or this process has handed over too.
+fn follow(shared: &Shared, pid: u32) {
+    let Ok(process) = Other::reach(pid) else { return };
+    let (engines, lifecycle) = (shared.engines.clone(), shared.lifecycle.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            _ = lifecycle.wait_for(lifecycle::Phase::has_released) => {}
+            () = engines.draining.follow(pid, process) => {}
+        }
+    });
+}
+
 impl Handover {
     /// Opens the agent's local control socket and starts reporting to systemd. `takeover` is present if this process
     /// replaces another one in a reload.
     pub fn start(shared: &Shared, predecessors: &Arc<Predecessors>, takeover: Option<NewProcess>) -> Self {
         if let Some(takeover) = &takeover {
             predecessors.set(&takeover.retired);
+            takeover.retired.iter().for_each(|pid| follow(shared, *pid));
         }
         let process = Arc::new(OldProcess::new(shared, predecessors, supervisor::notify_main_pid));
         if let Err(e) = process.listen() {

@@ -3,7 +3,7 @@
 
 use super::{
     Predecessors,
-    messages::{Request, Running, State, read_message, socket_of, write_message},
+    messages::{Counters, Request, Running, ServiceCounters, State, read_message, socket_of, write_message},
 };
 use crate::{
     process::{
@@ -11,21 +11,30 @@ use crate::{
         lifecycle::{Event, Exit, Lifecycle, Phase},
     },
     state::{EngineHandle, LocalPeer, Shared},
+    usage::Recorder,
 };
-use arctic_core::model::CollectMap;
+use arctic_core::model::{CollectMap, ServiceId};
 use arctic_host::system::is_root_or_own_user;
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::{
     io::BufStream,
     net::{UnixListener, UnixStream},
     sync::watch,
-    time::sleep,
+    time::{sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// How long the old process of a reload waits, after the new process has disconnected without taking over, before it
 /// considers the reload abandoned.
 pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+const COUNTERS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a process that has drained delays its exit to send its last counters.
+const LAST_COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 /// The environment variables that systemd sets for the agent, and that the new process of a reload needs.
 const SYSTEMD_VARIABLES: [&str; 2] = ["NOTIFY_SOCKET", "WATCHDOG_USEC"];
@@ -46,6 +55,12 @@ pub(crate) struct OldProcess {
     /// Each such connection holds a receiver of this watch channel while it is open, so the channel also shows whether
     /// any is left.
     requesters: watch::Sender<u64>,
+    recorder: Arc<Recorder>,
+    /// The tasks that send counters to newer processes.
+    followers: TaskTracker,
+    /// The counters with which the engines have ended. Relayed flows may go on after that.
+    last_counters: OnceLock<BTreeMap<ServiceId, ServiceCounters>>,
+    drained: CancellationToken,
 }
 
 impl OldProcess {
@@ -58,6 +73,10 @@ impl OldProcess {
             predecessors: predecessors.clone(),
             announce_successor,
             requesters: watch::Sender::default(),
+            recorder: shared.recorder.clone(),
+            followers: TaskTracker::new(),
+            last_counters: OnceLock::new(),
+            drained: CancellationToken::new(),
         }
     }
 
@@ -135,11 +154,43 @@ impl OldProcess {
                     self.engines.reached_by_successor.send_replace(trusted.responding);
                     Ok(())
                 }
+                Request::Follow => return self.followers.track_future(self.send_counters(stream)).await,
+                Request::Flows(filter) => {
+                    write_message(&mut stream, &self.engines.listing(self.local.start_id(), &filter)).await
+                }
+                Request::Observed(clients) => write_message(&mut stream, &self.engines.observed_flows(&clients)).await,
+                Request::SaveUsage => {
+                    self.recorder.sample_draining(true);
+                    write_message(&mut stream, &()).await
+                }
             };
             if answered.is_err() {
                 return;
             }
         }
+    }
+
+    async fn send_counters(&self, mut stream: BufStream<UnixStream>) {
+        loop {
+            let is_last = self.drained.is_cancelled();
+            self.recorder.sample_draining(false);
+            let services = self.last_counters.get().cloned().unwrap_or_else(|| self.service_counters());
+            let counters = Counters { services, wire: self.recorder.wire_while_draining() };
+            if write_message(&mut stream, &counters).await.is_err() || is_last {
+                return;
+            }
+            self.drained.run_until_cancelled(sleep(COUNTERS_INTERVAL)).await;
+        }
+    }
+
+    fn service_counters(&self) -> BTreeMap<ServiceId, ServiceCounters> {
+        let Some(engines) = self.engines.questions() else { return BTreeMap::new() };
+        let waits = engines.waits_by_service();
+        let services = engines.traffic().into_iter().map(|(id, traffic)| {
+            let waits = waits.get(&id).copied().unwrap_or_default();
+            (id, ServiceCounters { carried: traffic.carried, connections: traffic.active, waits })
+        });
+        services.collect_map()
     }
 
     fn state(&self) -> State {
@@ -182,6 +233,7 @@ impl OldProcess {
             () = stop.cancelled() => Ok(()),
             outcome = drained => outcome,
         };
+        self.last_counters.get_or_init(|| self.service_counters());
         if let Some(engines) = engines {
             engines.shutdown().await;
         }
@@ -189,6 +241,10 @@ impl OldProcess {
             self.engines.relayed_flows.close();
             stop.run_until_cancelled(self.engines.relayed_flows.wait()).await;
         }
+
+        self.drained.cancel();
+        self.followers.close();
+        let _ = timeout(LAST_COUNTERS_TIMEOUT, self.followers.wait()).await;
         outcome
     }
 
