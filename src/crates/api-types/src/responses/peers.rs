@@ -161,6 +161,10 @@ pub struct NewInvitation {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub id: Option<String>,
+    /// Flag of `arctic up` that makes the new host a server like the inviter, such as --inline; absent for a gateway
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub server_flag: Option<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]

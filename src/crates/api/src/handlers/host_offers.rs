@@ -49,6 +49,16 @@ impl HostOffers {
     }
 }
 
+/// Returns the interfaces that `--host-to-host` must name to make these offers. It needs no names for those with a default route.
+pub(super) async fn named_interfaces(r: &Request, offers: &[IpNet]) -> Result<Vec<String>, Refused> {
+    let mut links = offerable_links(r).await?;
+    links.retain(|facts| addresses(facts).any(|ip| offers.contains(&ip.into())));
+    if links.iter().all(|facts| !facts.default_routes.is_empty()) {
+        return Ok(vec![]);
+    }
+    Ok(links.into_iter().map(|facts| facts.link.name).collect())
+}
+
 /// Names the servers to which a tunnel does not lead, because they are inline.
 fn inline_peer_notices(r: &Request) -> Result<Vec<String>, Refused> {
     let own = r.identity()?.peer_id;

@@ -1,6 +1,6 @@
 //! Invitations (api.md §4), which are tokens that let hosts join the cluster.
 
-use super::bootstrap::called_at;
+use super::{bootstrap::called_at, host_offers::named_interfaces};
 use crate::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found, texts},
     request::Request,
@@ -12,7 +12,7 @@ use arctic_api_types::{
 };
 use arctic_cluster::{
     handshake::{INVITATION_LIFETIME, InvitationTerms, IssuedInvitation},
-    membership::end_approval,
+    membership::{end_approval, site_record},
 };
 use arctic_core::model::Refused;
 use serde_json::Value;
@@ -40,15 +40,31 @@ pub(crate) async fn create_custom(r: Request) -> ApiResult {
 
 async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiResult {
     if r.dry_run {
-        return ApiAnswer::created(&NewInvitation { invitation: None, expires_at: None, id: None });
+        return ApiAnswer::created(&NewInvitation::default());
     }
+    let server_flag = server_flag(&r, is_restricted).await?;
     let (made, id) = r.node().invite(called_at(&r), is_restricted, terms).await?;
     let view = NewInvitation {
         invitation: Some(made.invitation.reveal().to_string()),
         expires_at: Some(made.expires_at.to_string()),
         id: Some(id.clone()),
+        server_flag,
     };
     Ok(ApiAnswer::created(&view)?.about(&id).uncached())
+}
+
+/// Returns the flag of `arctic up` that gives a new host the mode of this one, if this one is a server.
+async fn server_flag(r: &Request, is_restricted: bool) -> Result<Option<String>, Refused> {
+    let own = r.identity()?.peer_id;
+    let record = r.node().store().read(|v| site_record(v, own))?;
+    let (flag, interfaces) = match (&record.inline, record.tunnel_server_offers()) {
+        // A server that is also the gateway of a site invites its branches this way, and they are no servers.
+        (Some(_), _) if is_restricted && !record.site.advertise.is_empty() => return Ok(None),
+        (Some(inline), _) => ("--inline", inline.interfaces.clone()),
+        (None, []) => return Ok(None),
+        (None, offers) => ("--host-to-host", named_interfaces(r, offers).await?),
+    };
+    Ok(Some(if interfaces.is_empty() { flag.to_owned() } else { format!("{flag}={}", interfaces.join(",")) }))
 }
 
 pub(crate) async fn list(r: Request) -> ApiResult {

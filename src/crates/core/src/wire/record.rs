@@ -246,6 +246,14 @@ pub struct SiteRecord {
 }
 
 impl SiteRecord {
+    /// Returns the offers with which the owner has run `up --host-to-host`. An inline server takes none of them, because the
+    /// owner would see its connections under the wrong address.
+    pub fn tunnel_server_offers(&self) -> &[ipnet::IpNet] {
+        let offers = &self.site.advertise;
+        let has_no_network = offers.iter().all(|offer| crate::routing::is_single_address(*offer));
+        if self.keep_addresses && self.site.accept_routes && has_no_network { offers } else { &[] }
+    }
+
     /// Returns whether the owner is an inline server that the cluster's administrators may not change.
     pub fn obeys_only_root(&self) -> bool {
         self.inline.as_ref().is_some_and(|inline| !inline.managed)

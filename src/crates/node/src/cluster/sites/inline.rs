@@ -5,11 +5,8 @@ use crate::events::kinds::{InlineChange, NewEvent};
 use arctic_cluster::{license::IP_TUNNEL, membership};
 use arctic_core::{
     model::{CollectMap, Finding, INLINE_ADDRESSES_MAX, OnWire, PeerId, Refused, shell_word},
-    routing::{Offer, is_single_address},
-    wire::{
-        ip::{TCP, UDP},
-        record::SiteRecord,
-    },
+    routing::Offer,
+    wire::ip::{TCP, UDP},
 };
 use arctic_host::inline::{InlineStatus, WIRE_CHECK};
 use arctic_store::{InlineBar, InlineOffers, PeerOffers, StoreError};
@@ -70,15 +67,6 @@ pub(super) struct InlineReport {
     unproven: Vec<Finding>,
     addresses: BTreeMap<(PeerId, IpAddr), Option<Cause>>,
     names: BTreeMap<PeerId, String>,
-}
-
-/// Returns the offers with which a member has run `up --host-to-host`. An inline server takes none of them, because the other
-/// would see its connections under the wrong address.
-pub(super) fn tunnel_server_offers(record: &SiteRecord) -> &[ipnet::IpNet] {
-    let offers = &record.site.advertise;
-    let is_server =
-        record.keep_addresses && record.site.accept_routes && offers.iter().all(|offer| is_single_address(*offer));
-    if is_server { offers } else { &[] }
 }
 
 fn describe_flow(protocol: u8, to: SocketAddr) -> String {
@@ -354,7 +342,7 @@ impl Sites {
             let name = member.display_name();
             let fix = format!("Run `arctic up --inline` on {name}, which needs version 0.7.0 or later.");
             let not_inline = cause(Weight::Problem, format!("{name} uses --host-to-host"), fix);
-            let addresses = tunnel_server_offers(&record).iter().map(|offer| (member.peer_id, offer.addr()));
+            let addresses = record.tunnel_server_offers().iter().map(|offer| (member.peer_id, offer.addr()));
             report.addresses.extend(addresses.map(|offer| (offer, Some(not_inline.clone()))));
         }
         Ok(report)

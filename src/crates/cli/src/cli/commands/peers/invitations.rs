@@ -9,7 +9,7 @@ use crate::cli::{
     values::parsed,
 };
 use arctic_api_types::responses::{InvitationList, Issued, NewInvitation, key};
-use arctic_core::model::{Endpoint, Invitation};
+use arctic_core::model::{Endpoint, Invitation, shell_word};
 use arctic_node::is_public_address;
 use serde_json::{Value, json};
 use std::{ffi::OsString, time::Duration};
@@ -97,7 +97,9 @@ pub(crate) async fn make(session: &CliSession) -> Result<Received<NewInvitation>
 /// Returns the `arctic up --join` command for an invitation. The operator can paste it unchanged on any host, because
 /// the host's name is the default peer name.
 pub(crate) fn line_of(made: &NewInvitation) -> String {
-    format!("arctic up --join {}", or_empty(&made.invitation))
+    let quoted = |flag: &str| Vec::from_iter(flag.splitn(2, '=').map(shell_word)).join("=") + " ";
+    let mode = made.server_flag.as_deref().map(quoted).unwrap_or_default();
+    format!("arctic up {mode}--join {}", or_empty(&made.invitation))
 }
 
 /// Tells the operator which addresses the new host will try, and how long the invitation is valid.

@@ -476,15 +476,15 @@ async fn report_membership(
         site.into_iter().for_each(|site| suggest_route(session, "NAME", Some(site)));
         return Ok(());
     }
-    let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
+    let mut made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
         "invitation": made.invitation, "expires_at": made.expires_at, "changed": *change != Change::Nothing });
-    let flags = match args.server_flag() {
-        None => "--join".to_owned(),
-        Some((flag, [])) => format!("{flag} --join"),
-        Some((flag, interfaces)) => format!("{flag}={} --join", shell_word(&interfaces.join(","))),
-    };
-    let line = invitations::line_of(&made).replacen("--join", &flags, 1);
+    // An agent of release 0.7.0 does not name its mode.
+    made.body.server_flag = made.body.server_flag.take().or_else(|| match args.server_flag()? {
+        (flag, []) => Some(flag.to_owned()),
+        (flag, interfaces) => Some(format!("{flag}={}", interfaces.join(","))),
+    });
+    let line = invitations::line_of(&made);
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {line}\n\n"), object)?;
     invitations::explain(session, &made, 1);
     suggest_route(session, "NAME", site);

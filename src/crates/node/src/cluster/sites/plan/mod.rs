@@ -1,6 +1,5 @@
 //! Plans what this host does with the offers of others, and writes the result to the store.
 
-use super::inline::tunnel_server_offers;
 use crate::state::Participant;
 use arctic_cluster::{
     license::{EndpointGroup, IP_TUNNEL},
@@ -196,7 +195,7 @@ impl Stored<'_> {
 
         let mut sites = self.records.iter().map(|(peer, record)| (*peer, record.site.clone())).collect_map();
         for (peer, site) in sites.iter_mut().filter(|(peer, _)| record.inline.is_some() && **peer != own) {
-            site.advertise.retain(|offer| !tunnel_server_offers(&self.records[peer]).contains(offer));
+            site.advertise.retain(|offer| !self.records[peer].tunnel_server_offers().contains(offer));
         }
         let (mut protected, mut barred) = Default::default();
         if accepts && fail_closed {
