@@ -34,6 +34,7 @@ mod durability;
 mod early_acks;
 mod engines;
 mod every_command;
+mod everyday_changes;
 mod exact;
 mod exclusions;
 mod explain_kernel;

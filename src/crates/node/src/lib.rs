@@ -55,6 +55,7 @@ pub use cluster::{
         init::ClusterInit,
         progress::{JOIN_ABANDONED, JOIN_KEPT},
     },
+    reinstalled::{HostMarks, reinstall_advice},
     view::PeerHealth,
 };
 pub use diagnostics::doctor::certificate::validity as certificate_validity;

@@ -73,6 +73,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("route.foreign", Warn, "no other member has made a route for this inline server"),
     ("member.restricted", Fail, "every peer enforces the limits of restricted members"),
     ("member.names", Warn, "no two members have the same name"),
+    ("member.replaced", Warn, "no reinstalled host has left its former identity behind"),
     ("member.administrators", Warn, "the cluster has a second administrator"),
     ("member.endpoints", Warn, "the members behind NAT do not depend on one literal address of this host"),
     ("change.reverted", Warn, "this host has not had to undo a remote change"),

@@ -8,6 +8,7 @@ pub(crate) mod join;
 pub(crate) mod licensing;
 pub(crate) mod lock;
 pub(crate) mod membership;
+pub(crate) mod reinstalled;
 mod router_claims;
 pub(crate) mod sites;
 pub(crate) mod upkeep;

@@ -1,13 +1,22 @@
 //! Reports settings that were undone, lost or merged automatically, and setups that would make a recovery hard.
 
+use crate::cluster::reinstalled::successor_of;
 use arctic_core::model::{Finding, OrderBy, PeerId, UnixTime, name_key, relations::refuses_everything};
 use arctic_store::{PeerRow, StoreError, View, names_of};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// How long a past event is reported if nobody reacts to it.
 const REPORTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 
-pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Vec<Finding>, StoreError> {
+pub(super) fn findings(
+    view: &View<'_>,
+    own: PeerId,
+    now: UnixTime,
+    healthy: &BTreeSet<PeerId>,
+) -> Result<Vec<Finding>, StoreError> {
     let (mut found, is_recent) = (vec![], |at| now.saturating_since(at) < REPORTED_FOR);
     if let Some(undone) = view.undone()?.filter(|undone| is_recent(undone.at)) {
         let fix = match undone.is_provisional() {
@@ -67,7 +76,10 @@ pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Ve
             "Check `arctic policy list --cluster`. The next change of the policy ends this warning.",
         ));
     }
-    found.extend(namesakes(&members));
+    // The check `member.replaced` reports a former identity, which needs no new name.
+    found.extend(namesakes(
+        members.iter().filter(|peer| successor_of(peer, &members, |id| healthy.contains(&id)).is_none()),
+    ));
     if members.len() > 1 && members.iter().filter(|peer| !peer.peer_id.is_restricted()).count() == 1 {
         let cause = "this host is the only administrator, so nobody could invite its replacement";
         let fix = "Invite a second administrator with `arctic peers invite`, or keep a backup from `arctic backup save` elsewhere.";
@@ -76,9 +88,9 @@ pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Ve
     Ok(found)
 }
 
-fn namesakes(members: &[PeerRow]) -> impl Iterator<Item = Finding> {
+fn namesakes<'a>(members: impl Iterator<Item = &'a PeerRow>) -> impl Iterator<Item = Finding> {
     let mut by_name = BTreeMap::<String, Vec<&PeerRow>>::new();
-    members.iter().for_each(|peer| by_name.entry(name_key(&peer.display_name())).or_default().push(peer));
+    members.for_each(|peer| by_name.entry(name_key(&peer.display_name())).or_default().push(peer));
     by_name.into_values().filter(|peers| peers.len() > 1).map(|mut peers| {
         peers.order_by_key(|peer| peer.created_at);
         let (name, ids) = (peers[0].display_name(), listed(peers.iter().map(|peer| peer.peer_id.to_string())));

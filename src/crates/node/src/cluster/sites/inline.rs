@@ -1,7 +1,10 @@
 //! Tells the operator which traffic of an inline server is carried, and why the rest travels in clear (sites.md §4).
 
 use super::{OfferStatus, SeenOffer, Sites};
-use crate::events::kinds::{InlineChange, NewEvent};
+use crate::{
+    cluster::reinstalled::{reinstall_advice, succeeds},
+    events::kinds::{InlineChange, NewEvent},
+};
 use arctic_cluster::{license::IP_TUNNEL, membership};
 use arctic_core::{
     model::{CollectMap, Finding, INLINE_ADDRESSES_MAX, OnWire, PeerId, Refused, shell_word},
@@ -9,7 +12,7 @@ use arctic_core::{
     wire::ip::{TCP, UDP},
 };
 use arctic_host::inline::{InlineStatus, WIRE_CHECK};
-use arctic_store::{InlineBar, InlineOffers, PeerOffers, StoreError};
+use arctic_store::{InlineBar, InlineOffers, PeerOffers, PeerRow, StoreError};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -67,6 +70,7 @@ pub(super) struct InlineReport {
     unproven: Vec<Finding>,
     addresses: BTreeMap<(PeerId, IpAddr), Option<Cause>>,
     names: BTreeMap<PeerId, String>,
+    members: Vec<PeerRow>,
 }
 
 fn describe_flow(protocol: u8, to: SocketAddr) -> String {
@@ -92,7 +96,7 @@ impl InlineReport {
     ) -> Option<Cause> {
         let name = self.name(peer);
         if let Some(bar) = bar {
-            return Some(self.explain_bar(&name, address, bar));
+            return Some(self.explain_bar(peer, address, bar));
         }
         match status.addresses.get(&(peer, address)) {
             Some(state) => state.map(|state| self.explain(&name, state)),
@@ -109,7 +113,17 @@ impl InlineReport {
         }
     }
 
-    fn explain_bar(&self, name: &str, address: IpAddr, bar: &InlineBar) -> Cause {
+    /// Says what to do if two members that offer the same address are identities of one host.
+    fn explain_reinstall(&self, one: PeerId, other: PeerId) -> Option<Cause> {
+        let row = |id| self.members.iter().find(|member| member.peer_id == id);
+        let (one, other) = (row(one)?, row(other)?);
+        let (new, old) = [(one, other), (other, one)].into_iter().find(|(new, old)| succeeds(new, old))?;
+        let name = new.display_name();
+        Some(cause(Weight::Minor, format!("two identities of {name} offer it"), reinstall_advice(&name, old.peer_id)))
+    }
+
+    fn explain_bar(&self, peer: PeerId, address: IpAddr, bar: &InlineBar) -> Cause {
+        let name = &self.name(peer);
         let (reason, fix) = match bar {
             InlineBar::NotGranted => (
                 format!("{name} is a restricted member without a grant for it"),
@@ -120,7 +134,8 @@ impl InlineReport {
             ),
             InlineBar::Shared(other) => {
                 let reason = format!("{} offers it too", self.name(*other));
-                return cause(Weight::Minor, reason, "Remove the address from one of the two servers.");
+                let shared = cause(Weight::Minor, reason, "Remove the address from one of the two servers.");
+                return self.explain_reinstall(peer, *other).unwrap_or(shared);
             }
             InlineBar::FailClosed(service) => (
                 format!("the fail-closed service {service} covers it"),
@@ -280,6 +295,7 @@ impl Sites {
             unproven: vec![],
             addresses: BTreeMap::new(),
             names: members.iter().map(|member| (member.peer_id, member.display_name())).collect_map(),
+            members: members.to_vec(),
         };
         for (peer, (protocol, to)) in &status.unproven {
             let (name, flow) = (report.name(*peer), describe_flow(*protocol, *to));

@@ -7,6 +7,7 @@ use arctic_core::{
     routing::{Declined, Offer, is_default_route},
 };
 use arctic_store::{PeerRow, StoreError};
+use std::collections::BTreeSet;
 
 words! {
     /// What this agent does with an offer.
@@ -93,9 +94,10 @@ impl Sites {
         let (sites, peers) = self.store.read::<_, StoreError>(|v| Ok((membership::sites(v)?, v.trusted_peers()?)))?;
         let mut checks = self.rule_checks(own)?;
         checks.extend(self.duplicate_checks(own).await?);
-        checks.extend(
-            self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix()))?.into_iter().map(Check::from),
-        );
+        let healthy =
+            BTreeSet::from_iter(peers.iter().map(|peer| peer.peer_id).filter(|id| self.member.is_healthy(*id)));
+        let guards = self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix(), &healthy))?;
+        checks.extend(guards.into_iter().map(Check::from));
         let of_cluster = self.store.read(|v| v.cluster_policy())?;
         checks.extend(self.foreign_routes(own)?.into_iter().chain(self.refused_routes(own)?).map(Check::from));
         // Every supported release enforces both, and `version.refused` reports the members that run another.

@@ -217,6 +217,8 @@ impl Doctor {
             let is_silent = matches!(health.status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
             if let Some(finding) = refused_release(peer) {
                 found.push(finding);
+            } else if let Some(finding) = self.former_identity(peer, peers) {
+                found.push(finding);
             } else if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
                 let cause = format!("peer {name} is {}{reason}", health.status.text());
@@ -310,10 +312,14 @@ impl Doctor {
         };
         timeout(CONVERGENCE_TIMEOUT, catches_up).await.err()?;
         let names = Some(out_of_sync().join(", ")).filter(|names| !names.is_empty())?;
-        let fix = format!(
-            "Run `arctic cluster sync` and check again. If the hosts are still not in sync, run `arctic \
+        let fix = match peers.iter().find_map(|peer| self.former_identity(peer, peers)) {
+            // A host takes no records from a peer that it has never met, such as its own former identity.
+            Some(former) => former.fix,
+            None => format!(
+                "Run `arctic cluster sync` and check again. If the hosts are still not in sync, run `arctic \
                  doctor` on {names} and look for a database that cannot be written."
-        );
+            ),
+        };
         Some(Finding::new("gossip.convergence", format!("{names} and this host are not in sync"), fix).into())
     }
 
@@ -604,6 +610,7 @@ impl Conditions<'_> {
             (reason @ (TARGET_UNREACHABLE | PEER_UNREACHABLE), Some(peer))
                 if reason == TARGET_UNREACHABLE
                     || self.doctor.has_stopped(other)
+                    || self.doctor.former_identity(peer, self.peers).is_some()
                     || health.is_suspended(other)
                     || health.missing_anchor(other).is_some() =>
             {

@@ -1,9 +1,10 @@
 //! Words the advice for a peer that does not respond (operations.md §4).
 
 use super::{Doctor, clock_advice};
+use crate::cluster::reinstalled::{reinstall_advice, successor_of};
 use arctic_cluster::{license::RENEWAL_COMMAND, membership::PeerRow};
 use arctic_core::{
-    model::{PeerId, shell_word},
+    model::{Finding, PeerId, shell_word},
     routing::{CompiledRoute, is_single_address},
 };
 
@@ -12,6 +13,10 @@ impl Doctor {
     pub(super) fn silent_peer_advice(&self, peer: &PeerRow, peers: &[PeerRow]) -> String {
         if self.health.is_suspended(peer.peer_id) {
             return RENEWAL_COMMAND.to_owned();
+        }
+
+        if let Some(former) = self.former_identity(peer, peers) {
+            return former.fix;
         }
 
         let remedy = self.remedy_for_silence(peer, peers);
@@ -23,6 +28,13 @@ impl Doctor {
              `arctic down` on this host, and later `arctic up`.",
             peer.display_name()
         )
+    }
+
+    /// Reports `peer` if it is silent because its host has joined again under a new identity.
+    pub(super) fn former_identity(&self, peer: &PeerRow, peers: &[PeerRow]) -> Option<Finding> {
+        let name = successor_of(peer, peers, |id| self.member.is_healthy(id))?.display_name();
+        let cause = format!("{} does not respond, and seems to be a former identity of {name}", peer.peer_id);
+        Some(Finding::new("member.replaced", cause, reinstall_advice(&name, peer.peer_id)))
     }
 
     /// Returns whether `peer` has announced its shutdown.

@@ -1,6 +1,7 @@
 //! `arctic up` (cli.md §6): creates a cluster on its first host, or joins a host to a cluster with one command.
 
 mod corrections;
+mod reinstalled;
 mod site;
 mod unfinished;
 
@@ -119,6 +120,12 @@ pub(crate) async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError
         }
     }
     site::explain(&session, args);
+    if let Some(inviter) = inviter.filter(|_| change == Change::BecameMember)
+        && let Err(e) = reinstalled::warn_of_former_identities(&session, inviter).await
+    {
+        // This is normal with a recovery token, and with an inviter that is internal.
+        session.log.debug(&format!("the inviter did not list its peers: {}", e.text));
+    }
     if let Some(path) = session.config_path.as_ref().filter(|_| is_here && session.config.this_host_has_left) {
         let own = session.own_peer().await?.id;
         Config::update(path, |config| config.note_return(&own))?;
