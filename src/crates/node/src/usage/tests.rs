@@ -191,7 +191,7 @@ fn ports_are_told_apart_in_an_hour_that_is_shared_with_a_release_without_them() 
 #[test]
 fn a_port_scan_hides_neither_a_large_port_nor_a_destination() {
     let directory = tempfile::tempdir().unwrap();
-    let (record, mut period) = (UsageRecord::open(directory.path()), sample([(1, 2, 9_000_000), (1, 3, 100)]));
+    let (record, mut period) = (UsageRecord::open(directory.path()), sample([(1, 2, 9_000_000), (1, 3, 10)]));
     for number in 1..=u16::MAX {
         let port = arctic_core::model::Port::new(arctic_core::wire::ip::UDP, number);
         period.accounts.add(Account::of(PeerId::from_bytes([1; 16]), address(4), address(5), port), [60, 0]);
