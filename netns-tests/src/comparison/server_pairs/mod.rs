@@ -42,7 +42,11 @@ pub struct ServerPair {
 
 impl ServerPair {
     pub fn run(seed: u64, subject: Subject) -> ServerPair {
-        let configuration = Configuration::generate(seed);
+        let mut configuration = Configuration::generate(seed);
+        // 0.7.0 carries flows past the provider's rules, so an upgrade would begin with a difference.
+        if matches!(subject.program, Program::UpgradedFrom(_)) {
+            configuration.settings.closed_at_provider.clear();
+        }
         let scenario = Scenario::draw(seed);
         let findings = Mutex::default();
         let error = compare(seed, &configuration, scenario, &subject, &findings).err();

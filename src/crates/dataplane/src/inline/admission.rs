@@ -98,7 +98,11 @@ impl Running {
             standing => standing,
         };
         if remote.is_exempt {
-            return if standing == Standing::Carried && subject != Subject::Unfit { Way::Session } else { Way::Wire };
+            if standing != Standing::Carried || subject == Subject::Unfit {
+                return Way::Wire;
+            }
+            lock(&self.admission).gate.follow_exempt(out.now, subject);
+            return Way::Session;
         }
         let adopts = self.is_reload || (offered == source && !remote.is_behind_nat);
         let (now, outlook) = (out.now, Outlook { standing, adopts, round_trip: remote.round_trip });

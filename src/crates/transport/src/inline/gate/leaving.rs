@@ -84,6 +84,18 @@ impl Gate {
         way
     }
 
+    /// Notes a packet that is carried to a peer without probes, so that its flow stays carried when that peer is upgraded.
+    pub fn follow_exempt(&mut self, now: Mono, subject: Subject) {
+        let Subject::Own(flow, kind) = subject else { return };
+        let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) else { return };
+        entry.way = Way::Session;
+        match kind {
+            Kind::Opening(_) | Kind::Answering => entry.tcp = Tcp::default(),
+            Kind::Segment(flags) => entry.tcp.follow(flags, true),
+            Kind::Datagram => {}
+        }
+    }
+
     fn open(&mut self, now: Mono, flow: Flow, seq: u32, captured: Captured<'_>, outlook: Outlook) -> Way {
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Wire) else { return Way::Wire };
         if entry.tcp.opening == Some(seq) && (entry.test.is_some() || entry.way == Way::Wire) {

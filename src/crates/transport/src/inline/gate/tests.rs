@@ -296,3 +296,14 @@ fn segments_that_no_program_answers_are_soon_forgotten() {
     pair.gates[SERVER].expire(pair.now + UNOPENED_MAX);
     assert!(pair.gates[SERVER].flows.is_empty());
 }
+
+#[test]
+fn a_connection_stays_carried_if_the_peer_has_sent_its_probe_before_its_upgrade_was_known() {
+    let mut pair = Pair::new([true; 2]);
+    pair.in_flight.push_back((pair.now, SERVER, Message::Probe(segment(CLIENT, true, false))));
+    pair.run(DELAY);
+
+    let answer = segment(SERVER, true, true);
+    pair.gates[SERVER].follow_exempt(pair.now, Subject::of(&answer, &Header::parse(&answer).unwrap(), true));
+    assert_eq!(pair.send(SERVER, &segment(SERVER, false, true)), Way::Session);
+}
