@@ -75,6 +75,11 @@ pub(crate) async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliEr
             }
         }
     }
+    // Programs read the CSV by position, so it has the port only if that is asked for.
+    if session.view.format == Format::Csv && session.view.columns.is_empty() && !by.contains(&"port") {
+        let columns = ["time", "client", "destination", "peer", "uplink", "kind", "bytes", "sent", "received"];
+        session.view.columns = columns.map(str::to_owned).to_vec();
+    }
     let (since, until) = (shown(&since), shown(&until));
     let advice = if or_empty(&args.uplink).is_empty() { "" } else { " `arctic uplinks list` names the uplinks." };
     session.print_list(&ROW, rows, &format!("Nothing was recorded from {since} to {until}.{advice}"))?;
