@@ -4,12 +4,12 @@
 use super::desired::{Compiled, Desired};
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
-    model::{OptionsByService, PeerId, Route, RouteKind, Service, ServiceId},
+    model::{OptionsByService, PeerId, Route, RouteKind, ServiceBody, ServiceId},
     routing::{CompiledRoute, InlineRoute, InlineTable, is_single_address},
 };
 
 /// Returns the inline peer at the other end of a service that the operator has made. One that fails closed needs its tunnel.
-fn other_end(table: &InlineTable, local: PeerId, Service { body, .. }: &Service) -> Option<PeerId> {
+pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
     let other = if body.source_peer_id == local { body.target_peer_id } else { body.source_peer_id };
     let is_plain =
         !body.automatic && !body.fail_closed && !body.requires_interface && body.fallback_peer_ids.is_empty();
@@ -24,11 +24,17 @@ fn leads_to_server(table: &InlineTable, other: PeerId, is_outgoing: bool, route:
     })
 }
 
+/// Returns whether a route only chooses how two inline servers treat their traffic, so that nothing about gateways applies to it.
+pub fn is_between_servers(table: &InlineTable, local: PeerId, body: &ServiceBody, route: &Route) -> bool {
+    let is_outgoing = body.source_peer_id == local;
+    inline_peer_of(table, local, body).is_some_and(|other| leads_to_server(table, other, is_outgoing, route))
+}
+
 /// Gives each inline peer the routes between it and this host.
 pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &OptionsByService) {
     let mut found = vec![];
     for service in desired.services.iter().filter(|service| !desired.pause.covers(service.id)) {
-        let Some(other) = other_end(&desired.inline, local, service) else { continue };
+        let Some(other) = inline_peer_of(&desired.inline, local, &service.body) else { continue };
         let is_outgoing = service.body.source_peer_id == local;
         for route in &service.body.routes {
             let is_direct = options.get(&service.id).is_some_and(|options| options.is(route.id, RouteKind::Direct));
@@ -53,7 +59,7 @@ pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &Option
 /// Keeps those routes from making a tunnel. A service that has no others needs none of a gateway's rules.
 pub(super) fn withdraw_routes(Desired { services, inline, .. }: &mut Desired, local: PeerId) {
     for service in services {
-        let Some(other) = other_end(inline, local, service) else { continue };
+        let Some(other) = inline_peer_of(inline, local, &service.body) else { continue };
         let is_outgoing = service.body.source_peer_id == local;
         service.body.routes.retain(|route| !leads_to_server(inline, other, is_outgoing, route));
         inline.services.extend(service.body.routes.is_empty().then_some(service.id));

@@ -121,7 +121,8 @@ pub(crate) async fn list(r: Request) -> ApiResult {
 pub(crate) async fn add(r: Request) -> ApiResult {
     let requests = RouteRequest::read_all(&r.body)?;
     let (service, author, now) = (find(&r)?, r.identity()?, r.now());
-    if service.body.source_peer_id != author.peer_id {
+    let own = author.peer_id;
+    if service.body.source_peer_id != own {
         return to_source(&r, &service).await;
     }
     r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await?;
@@ -136,6 +137,11 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     let captured = Vec::from_iter(ids.iter().copied().filter(|id| !service.options.is(*id, RouteKind::Direct)));
     let mut new = service.clone();
     new.body.routes.retain(|route| captured.contains(&route.id));
+    let class_notice = class_notice(&r, &new)?;
+    let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
+    new.body.routes.retain(|route| !arctic_reconcile::is_between_servers(&inline, own, &service.body, route));
+    let captured = Vec::from_iter(new.body.routes.iter().map(|route| route.id));
+
     warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| arctic_node::hiding_warnings(v, &service, &captured))?);
     warnings.extend(r.node().store().read(|v| arctic_node::consent_warnings(v, &new))?);
@@ -147,7 +153,7 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let notes = Some(super::fallbacks::notes(&r, &new).await?).filter(|notes| !notes.is_empty());
     let added = AddedRoutes { count: ids.len(), route_ids: ids, warnings, notes };
-    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await
+    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice), &service).await
 }
 
 /// Calls [`append`] on a service that is about to be written, and records the classes and kinds of the new routes in its options.

@@ -171,7 +171,7 @@ impl Doctor {
         let mut found =
             permission_checks([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]);
         found.extend(self.single_address_check(&peers));
-        found.extend(route_checks(&ours, &self.store.read(|v| v.services())?));
+        found.extend(self.route_checks(&ours)?);
         found.extend(pause_checks(&self.store.read(|v| v.pause())?, &ours));
         found.extend(self.overlap_checks(&ours).await);
         if let Some(own) = own.filter(|_| !ours.is_empty()) {
@@ -189,6 +189,19 @@ impl Doctor {
         let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
         found.extend(self.firewall_checks(&status, &ours, &incoming, occasion).await?);
         Ok(found)
+    }
+
+    /// Between inline servers, a service with only direct routes does its job.
+    fn route_checks(&self, ours: &[&Service]) -> Result<Vec<Check>, arctic_store::StoreError> {
+        let Some(own) = ours.first().map(|service| service.body.source_peer_id) else { return Ok(vec![]) };
+        let (stored, inline) =
+            self.store.read::<_, arctic_store::StoreError>(|v| Ok((v.services()?, v.inline_table(own, &[])?)))?;
+
+        let has_routes = |service: &Service| stored.iter().any(|s| s.id == service.id && !s.body.routes.is_empty());
+        let is_inline = |service: &Service| arctic_reconcile::inline_peer_of(&inline, own, &service.body).is_some();
+        let is_only_direct =
+            |service: &Service| service.body.routes.is_empty() && has_routes(service) && is_inline(service);
+        Ok(route_checks(&Vec::from_iter(ours.iter().copied().filter(|service| !is_only_direct(service))), &stored))
     }
 
     /// Returns the problems with this agent's membership and with its peers, such as an unreachable peer or a duplicate
