@@ -89,6 +89,40 @@ fn near_servers_use_the_wire_without_a_warning_and_no_open_connection_ends_by_th
     streams.iter().for_each(assert_echoes);
 }
 
+// accepts: 126-2
+#[test]
+fn a_young_connection_falls_to_the_wire_through_a_stateful_provider() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let chain = "type filter hook forward priority 0; ct state invalid drop";
+    nft(way.internet(), &format!("table inet group {{ chain forward {{ {chain}; }}; }}"));
+    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
+    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
+
+    way.shell("tokyo").ok(&["down", "--wait"]).unwrap();
+    eventually("london uses the wire", DEADLINE, || !sites(&way, "london").contains("routed"));
+    streams.iter().for_each(assert_echoes);
+}
+
+// accepts: 127-5
+#[test]
+fn a_connection_that_the_wire_stops_outlasts_a_direct_route_and_a_reload() {
+    require!(PRODUCT);
+    let mut way = inline_pair();
+    block(&way, "th dport 7000");
+    let _echo = start_echo(&way, IPV4[1]);
+    let stream = connect(&way, IPV4[1]);
+
+    let (london, to_tokyo) = (way.shell("london"), format!("{}/32", IPV4[1]));
+    london.ok(&["routes", "add", &to_tokyo, "--via", "tokyo", "--ports", "tcp/7000", "--direct", "--wait"]).unwrap();
+    eventually("the connection is kept", DEADLINE, || {
+        london.host().sh("nft list set inet arctic_inline kept4").unwrap().contains("7000")
+    });
+    way.check_health().unwrap();
+    way.agent("london").reload().unwrap().process().wait(DEADLINE).unwrap().expect("the old process ends");
+    assert_echoes(&stream);
+}
+
 // accepts: 127-5
 #[test]
 fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_port_on_the_wire() {
@@ -96,7 +130,9 @@ fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_po
     let way = inline_pair();
     let (to_tokyo, ports) = (format!("{}/32", IPV4[1]), format!("tcp/{PORT},udp/{PORT}"));
     let add = |flags: &[&str]| {
-        way.shell("london").ok(&[&["routes", "add", &to_tokyo, "--via", "tokyo", "--wait"], flags].concat())
+        let added =
+            way.shell("london").run(&[&["routes", "add", &to_tokyo, "--via", "tokyo", "--wait"], flags].concat());
+        added.map(|said| assert!(!said.stderr.contains("Warning") && !said.stderr.contains("Error"), "{}", said.stderr))
     };
     add(&["--class", "background"]).unwrap();
     add(&["--ports", &ports, "--direct"]).unwrap();
@@ -104,7 +140,8 @@ fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_po
     count_on_wire(&way, &format!("udp dport {PORT} udp length > 8"));
     block(&way, "th dport 7000");
     let _echo = start_echo(&way, IPV4[1]);
-    connect(&way, IPV4[1]);
+    let _stream = connect(&way, IPV4[1]);
+    wait_for_output(&way, "london", &["flows", "-o", "wide"], "packets, because it has not sent in bulk");
     wait_until_each_sees_the_other(&way, IPV4);
     assert!(counted(way.internet()) > 0);
 

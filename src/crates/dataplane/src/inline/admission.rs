@@ -203,6 +203,12 @@ impl Running {
         Some(remote)
     }
 
+    pub(super) fn is_direct(&self, flow: Flow) -> bool {
+        let packets = lock(&self.packets);
+        let route = packets.route_leaving(flow.local.ip(), flow.remote.ip());
+        route.is_some_and(|(peer, offered)| packets.is_direct(peer, with_local(flow, offered)))
+    }
+
     fn has_burst(&self, subject: Subject) -> bool {
         tcp_ends(subject).is_some_and(|ends| lock(&self.connections.busy).contains_key(&ends))
     }

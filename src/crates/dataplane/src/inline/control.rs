@@ -9,7 +9,7 @@ use crate::{lifecycle::Phase, session::Retained};
 use arctic_core::{
     model::{Mono, PeerId, TrafficClass, Way, lock},
     routing::{Forwarding, InlineHost},
-    wire::inline::{AddressChallenge, CAPTURE_PROBE, Echo, Nonce, Report, lease_password},
+    wire::inline::{AddressChallenge, CAPTURE_PROBE, Echo, Flow, Nonce, Report, lease_password},
 };
 use arctic_host::inline::WirePlan;
 use arctic_transport::inline::{
@@ -47,14 +47,14 @@ impl Running {
 
         let (mut is_stopping, mut is_awake) = (false, true);
         loop {
-            let mut used = BTreeSet::new();
+            let (mut used, mut has_new_routes) = (BTreeSet::new(), false);
             tokio::select! {
                 biased;
                 () = self.source.lifecycle.reached(Phase::is_stopping), if !is_stopping => {
                     is_stopping = true;
                     self.say_goodbye();
                 }
-                Ok(()) = forwarding.changed() => {}
+                Ok(()) = forwarding.changed() => has_new_routes = true,
                 _ = tick.tick(), if is_awake => {}
                 _ = second.tick() => {
                     self.keep_house(plans.borrow().as_ref());
@@ -66,6 +66,9 @@ impl Running {
             let snapshot = forwarding.borrow_and_update().clone();
             let has_left = snapshot.inline.own.is_none();
             is_awake = self.step(snapshot, used, plans);
+            if has_new_routes {
+                self.keep_connections(|_| true);
+            }
             if has_left && lock(&self.control).has_parted() {
                 return;
             }
@@ -91,16 +94,17 @@ impl Running {
         }
     }
 
-    /// Pins the open connections with those of the addresses that the wire could carry as well.
+    /// Pins the open connections with the selected addresses that the wire could carry as well, or that a route leaves to it.
     fn keep_connections(self: &Arc<Self>, is_selected: impl Fn(IpAddr) -> bool) {
-        let is_unneeded = |(address, remote): (&IpAddr, &Remote)| {
-            (remote.standing == Standing::Unneeded && is_selected(*address)).then_some(*address)
+        let mut remotes = lock(&self.admission).remotes.clone();
+        remotes.retain(|address, remote| remote.standing != Standing::Unavailable && is_selected(*address));
+        let is_unneeded = |flow: Flow| {
+            remotes
+                .get(&flow.remote.ip())
+                .is_some_and(|remote| remote.standing == Standing::Unneeded || self.is_direct(flow))
         };
-        let unneeded = BTreeSet::from_iter(lock(&self.admission).remotes.iter().filter_map(is_unneeded));
-        if !unneeded.is_empty() {
-            self.with_output(|out| {
-                self.with_gate(out, |gate| gate.keep_connections(|address| unneeded.contains(&address)))
-            });
+        if !remotes.is_empty() {
+            self.with_output(|out| self.with_gate(out, |gate| gate.keep_connections(is_unneeded)));
         }
     }
 
@@ -178,12 +182,20 @@ impl Running {
         let changed = BTreeSet::from_iter(admission.remotes.keys().filter(has_changed).copied());
         let is_lost = |address: &&IpAddr| standing(&remotes, address).is_none_or(|now| now == Standing::Unavailable);
         let lost = BTreeSet::from_iter(changed.iter().filter(is_lost).copied());
+        let is_uncarried = |address: &&IpAddr| standing(&remotes, address) != Some(Standing::Carried);
+        let uncarried = BTreeSet::from_iter(changed.iter().filter(is_uncarried).copied());
         admission.remotes = remotes;
         drop(admission);
 
         self.keep_connections(|address| changed.contains(&address));
-        if !lost.is_empty() {
-            self.with_output(|out| self.with_gate(out, |gate| gate.abandon_tests(|address| lost.contains(&address))));
+        if !uncarried.is_empty() {
+            let now = self.sessions().now();
+            self.with_output(|out| {
+                self.with_gate(out, |gate| {
+                    gate.abandon_tests(|address| lost.contains(&address));
+                    gate.withdraw_probes(now, |address| uncarried.contains(&address));
+                });
+            });
         }
     }
 

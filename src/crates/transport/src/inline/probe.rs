@@ -2,8 +2,11 @@
 //!
 //! A probe has the headers of one of the flow's own packets, and no payload. The peer's table knows it by [`PROBE_ID`].
 
-use super::segment::{ACK, FIN, RST, SYN, pseudo_sum};
-use crate::iptun::packet::{Header, Part, Role};
+use super::segment::{ACK, FIN, Head, RST, SYN, Seq, pseudo_sum};
+use crate::iptun::{
+    offload::Offload,
+    packet::{Header, Part, Role},
+};
 use arctic_core::wire::{
     inline::{Flow, PROBE_ID, SHORT_PROBE_BYTES},
     ip::{ICMP, ICMP_V6, TCP, UDP, checksum, fold, sum_of},
@@ -17,6 +20,7 @@ const TCP_HEADER_BYTES: usize = 20;
 const DATAGRAM_HEADER_BYTES: usize = 8;
 const PORTS_BYTES: usize = 4;
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
+const HOP_LIMIT: u8 = 64;
 const DSCP_BITS: u8 = 0xfc;
 /// The ICMPv6 types of router and neighbour solicitations, advertisements and redirects.
 const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
@@ -102,7 +106,20 @@ pub fn hop_limit_of(packet: &[u8], header: &Header) -> u8 {
 ///
 /// That of a SYN is the same SYN. Whoever answers it in the peer's place thus answers the client, as by plain routing.
 pub fn probe_of(packet: &[u8], header: &Header) -> Vec<u8> {
-    let mut transport = transport_of_probe(&packet[header.transport..header.len], header.protocol);
+    with_transport(packet, header, transport_of_probe(&packet[header.transport..header.len], header.protocol))
+}
+
+/// Returns the reset that makes a firewall forget the probe of a SYN. Its number precedes the window of the real connection.
+pub fn withdrawal_of(flow: Flow, opening: u32) -> Option<Vec<u8>> {
+    let head = Head { seq: Seq(opening), flags: RST, hop_limit: HOP_LIMIT, ..Head::default() };
+    let frame = head.write(flow.local, flow.remote, 0);
+    let (_, packet) = Offload::of(&frame)?;
+    let header = Header::parse(packet).ok()?;
+    Some(with_transport(packet, &header, packet[header.transport..header.len].to_vec()))
+}
+
+/// Returns a probe with the IP header of `packet`.
+fn with_transport(packet: &[u8], header: &Header, mut transport: Vec<u8>) -> Vec<u8> {
     let pseudo = pseudo_sum(header.source, header.dest, header.protocol, transport.len());
     let checksum_place = match header.protocol {
         TCP => Some((16, pseudo)),

@@ -1,7 +1,10 @@
 //! The receiver's side of the gate. It trusts the peer's agent in nothing that would open a flow.
 
 use super::{Effect, Entry, Gate, Kept, PROOF_LASTS, REPLIES_FOR, Tcp, Way, is_within};
-use crate::inline::probe::{Kind, Subject};
+use crate::inline::{
+    probe::{Kind, Subject},
+    segment::RST,
+};
 use arctic_core::{
     model::Mono,
     wire::{
@@ -99,6 +102,10 @@ impl Gate {
     /// Handles a probe that has arrived by the wire.
     pub fn handle_probe(&mut self, now: Mono, subject: Subject, hop_limit: u8) {
         let Subject::Own(flow, kind) = subject else { return };
+        // A withdrawal is meant only for the firewalls on its way.
+        if matches!(kind, Kind::Segment(flags) if flags & RST != 0) {
+            return;
+        }
         if matches!(kind, Kind::Answering | Kind::Segment(_)) {
             if let Some(entry) = self.flows.get_mut(&flow) {
                 entry.tcp.has_passed[0] = true;

@@ -2,7 +2,7 @@
 
 use super::{Effect, Entry, Gate, Kept, Outlook, PROOF_LASTS, REPLIES_FOR, Standing, Tcp, Way, is_within};
 use crate::{
-    inline::probe::{Kind, Subject, probe_of},
+    inline::probe::{Kind, Subject, probe_of, withdrawal_of},
     iptun::packet::{Header, Part},
 };
 use arctic_core::{
@@ -28,6 +28,8 @@ const RENEW_AFTER: Duration = Duration::from_secs(30);
 /// The first pause between two tests of an open connection that should move to the wire. Each further one is twice as long.
 const MOVE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const MOVE_DOUBLINGS_MAX: u8 = 7;
+/// How long a firewall may remember a SYN without a response. Linux does so for 120 s.
+const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(300);
 
 pub(super) struct Test {
     probe: Vec<u8>,
@@ -243,6 +245,19 @@ impl Gate {
                 (entry.way, entry.tested_at) = (Way::Session, None);
             }
         }
+    }
+
+    /// Prepares the wire for the young connections with the addresses that `is_selected` names. A stateful firewall still waits
+    /// for the response to their probes, and would find their segments invalid.
+    pub fn withdraw_probes(&mut self, now: Mono, is_selected: impl Fn(std::net::IpAddr) -> bool) {
+        let mut withdrawals = vec![];
+        for (flow, entry) in self.flows.iter_mut().filter(|(flow, _)| is_selected(flow.remote.ip())) {
+            let is_carried = entry.way == Way::Session && entry.tcp.is_open && !entry.tcp.is_closed();
+            if is_carried && is_within(entry.tested_at, now, SYN_REMEMBERED_FOR) {
+                withdrawals.extend(entry.tcp.opening.take().and_then(|opening| withdrawal_of(*flow, opening)));
+            }
+        }
+        withdrawals.into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
     }
 
     /// Handles what the peer says about a flow. `round_trip` is that of the session.

@@ -234,10 +234,10 @@ impl Gate {
         }
     }
 
-    /// Pins the carried connections with the addresses that `is_unneeded` names, so that the kernel goes on capturing them.
-    pub fn keep_connections(&mut self, is_unneeded: impl Fn(IpAddr) -> bool) {
+    /// Pins the carried connections that `is_unneeded` names, so that the kernel goes on capturing them.
+    pub fn keep_connections(&mut self, is_unneeded: impl Fn(Flow) -> bool) {
         let is_kept = |(flow, entry): &(&Flow, &Entry)| {
-            flow.protocol == TCP && entry.way == Way::Session && !entry.tcp.is_closed() && is_unneeded(flow.remote.ip())
+            flow.protocol == TCP && entry.way == Way::Session && !entry.tcp.is_closed() && is_unneeded(**flow)
         };
         self.effects.extend(self.flows.iter().filter(is_kept).map(|(flow, _)| Effect::Pin(*flow, Pin::Kept)));
     }
