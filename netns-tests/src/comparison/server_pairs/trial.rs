@@ -43,9 +43,10 @@ pub(crate) fn run<'a>(
     scenario: Scenario,
     subject: &Subject,
 ) -> Result<()> {
-    let uplinks = Uplinks::watch(pair.arctic, pair.settings)?;
+    let mut uplinks = Uplinks::watch(pair.arctic, pair.settings)?;
     let older_than_up = pair.compare("a new flow", &between_servers(pair.settings, &[Tcp, Udp], &[port::OPEN]))?;
     uplinks.require_traffic_in_clear()?;
+    uplinks.note_unseen(pair.settings, &older_than_up);
 
     pair.phase = "after `up`".into();
     let agents = Agents::set_up(pair.arctic, pair.settings, subject)?;
@@ -227,7 +228,9 @@ impl<'a> Trial<'a, '_> {
         self.repeat_all_probes()?;
 
         let opened_on_the_wire = between_servers(self.pair.settings, &[Tcp, Udp], &[port::OPEN]);
-        self.packets.extend(self.pair.compare("a new flow", &opened_on_the_wire)?);
+        let opened_on_the_wire = self.pair.compare("a new flow", &opened_on_the_wire)?;
+        self.uplinks.note_unseen(self.pair.settings, &opened_on_the_wire);
+        self.packets.extend(opened_on_the_wire);
         Ok(())
     }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
 
-use super::flow::{Probe, Sender};
-use super::generator::{ClosedPort, Settings};
+use super::flow::{Flow, Probe, Sender};
+use super::generator::{ClosedPort, Server, Settings};
 use super::network::Network;
 use super::pair::Pair;
 use super::plan::{SIDES, other, port};
@@ -32,6 +32,8 @@ pub(crate) struct Uplinks {
     samples: Vec<Probe>,
     /// Where the provider drops new flows, and whether of TCP. Arctic leaves those to the wire.
     closed: BTreeSet<(SocketAddr, bool)>,
+    /// The clients' ports of the connections that stay on the wire.
+    unseen: BTreeSet<u16>,
 }
 
 impl Uplinks {
@@ -49,7 +51,14 @@ impl Uplinks {
             ((settings.servers[closed.side].public.ip(closed.family), closed.port).into(), closed.is_tcp)
         };
         let closed = settings.closed_at_provider.iter().map(place).collect();
-        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed })
+        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed, unseen: BTreeSet::new() })
+    }
+
+    /// Notes flows that have begun on the wire. Behind NAT, their connections stay there, because they may be another machine's.
+    pub(crate) fn note_unseen(&mut self, settings: &Settings, flows: &[[Flow; 2]]) {
+        if settings.servers.iter().any(Server::is_behind_nat) {
+            self.unseen.extend(flows.iter().map(|[_, flow]| flow.source_port));
+        }
     }
 
     /// From now on, Arctic must also carry the address of this side that the probe goes to.
@@ -72,6 +81,8 @@ impl Uplinks {
                 self.addresses[side].contains(&packet.source.ip())
                     && self.addresses[other(side)].contains(&packet.destination.ip())
                     && !self.closed.contains(&(packet.destination, packet.is_tcp()))
+                    && !(packet.is_tcp()
+                        && [packet.source, packet.destination].iter().any(|end| self.unseen.contains(&end.port())))
             };
             let packets = self.taps[side].take()?.into_iter().filter(is_offered);
             clear.extend(

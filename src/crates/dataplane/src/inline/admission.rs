@@ -12,7 +12,7 @@ use arctic_core::{
 use arctic_transport::{
     inline::{
         gate::{Captured, Effect, Gate, Outlook, Standing, Way},
-        probe::{Subject, disguise, hop_limit_of},
+        probe::{Kind, Subject, disguise, hop_limit_of},
     },
     iptun::{TunnelRefusal, offload::Offload, packet::Header},
 };
@@ -188,11 +188,19 @@ impl Running {
 
     fn handle_probe(self: &Arc<Self>, out: &mut Output<'_>, probe: &[u8]) {
         let Ok(header) = Header::parse(probe) else { return };
-        let is_offered = lock(&self.packets).route_leaving(header.dest, header.source).is_some();
-        if is_offered && self.touch(header.source).is_some_and(|remote| remote.is_admitted) {
-            let (now, subject) = (out.now, Subject::of(probe, &header, false));
-            self.with_gate(out, |gate| gate.handle_probe(now, subject, hop_limit_of(probe, &header)));
-        }
+        let Some((_, offered)) = lock(&self.packets).route_leaving(header.dest, header.source) else { return };
+        let Some(remote) = self.touch(header.source).filter(|remote| remote.is_admitted) else { return };
+
+        let (now, subject) = (out.now, Subject::of(probe, &header, false));
+        self.with_gate(out, |gate| {
+            gate.handle_probe(now, subject, hop_limit_of(probe, &header));
+            // NAT resets a segment that it finds invalid, so a withdrawal after a crash would come too late.
+            if let Subject::Own(flow, Kind::Opening(_)) = subject
+                && (remote.is_behind_nat || offered != header.dest)
+            {
+                gate.withdraw_probe(now, flow);
+            }
+        });
     }
 
     fn touch(&self, address: IpAddr) -> Option<Remote> {
@@ -280,7 +288,7 @@ fn with_local(flow: Flow, address: IpAddr) -> Flow {
 
 /// Returns the connection of a segment that cannot open one.
 fn tcp_ends(subject: Subject) -> Option<TcpEnds> {
-    use arctic_transport::inline::probe::Kind::{Answering, Segment};
+    use Kind::{Answering, Segment};
     let Subject::Own(Flow { protocol: TCP, local, remote }, Answering | Segment(_)) = subject else { return None };
     Some(TcpEnds { local, remote })
 }

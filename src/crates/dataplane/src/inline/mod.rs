@@ -177,6 +177,7 @@ impl Inline {
         let (admit, admitted) = mpsc::unbounded_channel();
         let mut admission = Admission::default();
         let inherited = is_reload.then(|| {
+            admission.gate.follow_reload(self.source.sessions.now());
             let mut addresses = wire.inherited();
             for flow in wire.inherited_flows() {
                 admission.gate.inherit(self.source.sessions.now(), flow);

@@ -109,7 +109,8 @@ pub fn probe_of(packet: &[u8], header: &Header) -> Vec<u8> {
     with_transport(packet, header, transport_of_probe(&packet[header.transport..header.len], header.protocol))
 }
 
-/// Returns the reset that makes a firewall forget the probe of a SYN. Its number precedes the window of the real connection.
+/// Returns the reset that makes a firewall forget the probe of a SYN. `opening` is that SYN's number, or 0, which
+/// conntrack accepts as well. Neither is the exact number that would reset the real connection.
 pub fn withdrawal_of(flow: Flow, opening: u32) -> Option<Vec<u8>> {
     let head = Head { seq: Seq(opening), flags: RST, hop_limit: HOP_LIMIT, ..Head::default() };
     let frame = head.write(flow.local, flow.remote, 0);

@@ -20,6 +20,8 @@ const OPENING_PROOF_LASTS: Duration = Duration::from_secs(10);
 const UNKNOWN_AFTER: Duration = Duration::from_millis(50);
 /// It hears that again at this interval, in case the message is lost.
 const UNKNOWN_INTERVAL: Duration = Duration::from_millis(250);
+/// Nobody receives the probes during a reload, so a new process refuses none for this time.
+const PROBES_LOST_FOR: Duration = Duration::from_secs(2);
 const WAITING_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Waiting {
@@ -132,6 +134,9 @@ impl Gate {
         // An older proof belongs to an earlier test.
         let proof = self.flows.get(&flow).and_then(|entry| entry.proof);
         let has_passed = is_within(proof.map(|(at, _)| at), now, OPENING_PROOF_LASTS);
+        if !has_passed && is_within(self.reloaded_at, now, PROBES_LOST_FOR) {
+            return;
+        }
         let routers = self.routers.get(&flow.remote.ip()).copied().unwrap_or(0);
         self.effects.push(Effect::Tell(flow, if has_passed { Verdict::Passed { routers } } else { Verdict::Missing }));
     }

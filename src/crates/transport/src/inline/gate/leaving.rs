@@ -2,7 +2,7 @@
 
 use super::{Effect, Entry, Gate, Kept, Outlook, PROOF_LASTS, REPLIES_FOR, Standing, Tcp, Way, is_within};
 use crate::{
-    inline::probe::{Kind, Subject, probe_of, withdrawal_of},
+    inline::probe::{Kind, Subject, probe_of},
     iptun::packet::{Header, Part},
 };
 use arctic_core::{
@@ -28,13 +28,12 @@ const RENEW_AFTER: Duration = Duration::from_secs(30);
 /// The first pause between two tests of an open connection that should move to the wire. Each further one is twice as long.
 const MOVE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const MOVE_DOUBLINGS_MAX: u8 = 7;
-/// How long a firewall may remember a SYN without a response. Linux does so for 120 s.
-const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(300);
 
 pub(super) struct Test {
     probe: Vec<u8>,
     repeats: u8,
     refusals: u8,
+    refused_at: Option<Mono>,
     due_at: Mono,
     ends_at: Mono,
     round_trip: Duration,
@@ -176,7 +175,7 @@ impl Gate {
     }
 
     /// Returns whether the rate of the probes allows this one.
-    fn send_probe(&mut self, now: Mono, probe: Vec<u8>) -> bool {
+    pub(super) fn send_probe(&mut self, now: Mono, probe: Vec<u8>) -> bool {
         if now.saturating_since(self.probes.1) >= Duration::from_secs(1) {
             self.probes = (0, now);
         }
@@ -198,7 +197,16 @@ impl Gate {
         let is_on_wire = entry.way == Way::Wire && flow.protocol != TCP;
         let ends_at = if is_on_wire { due_at } else { now + 2 * round_trip + SILENCE_MAX };
         let copies = Kept::default();
-        entry.test = Some(Box::new(Test { probe, repeats: 0, refusals: 0, due_at, ends_at, round_trip, copies }));
+        entry.test = Some(Box::new(Test {
+            probe,
+            repeats: 0,
+            refusals: 0,
+            refused_at: None,
+            due_at,
+            ends_at,
+            round_trip,
+            copies,
+        }));
         entry.tested_at = Some(now);
         self.timers.insert((due_at, flow));
         true
@@ -247,19 +255,6 @@ impl Gate {
         }
     }
 
-    /// Prepares the wire for the young connections with the addresses that `is_selected` names. A stateful firewall still waits
-    /// for the response to their probes, and would find their segments invalid.
-    pub fn withdraw_probes(&mut self, now: Mono, is_selected: impl Fn(std::net::IpAddr) -> bool) {
-        let mut withdrawals = vec![];
-        for (flow, entry) in self.flows.iter_mut().filter(|(flow, _)| is_selected(flow.remote.ip())) {
-            let is_carried = entry.way == Way::Session && entry.tcp.is_open && !entry.tcp.is_closed();
-            if is_carried && is_within(entry.tested_at, now, SYN_REMEMBERED_FOR) {
-                withdrawals.extend(entry.tcp.opening.take().and_then(|opening| withdrawal_of(*flow, opening)));
-            }
-        }
-        withdrawals.into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
-    }
-
     /// Handles what the peer says about a flow. `round_trip` is that of the session.
     pub fn handle_verdict(&mut self, now: Mono, flow: Flow, verdict: Verdict, round_trip: Duration) {
         if verdict == Verdict::Wanted {
@@ -279,8 +274,10 @@ impl Gate {
                 Self::move_if_shown(entry, flow, &mut self.effects);
             }
             Verdict::Missing => {
-                let Some(test) = &mut entry.test else { return };
-                test.refusals += 1;
+                // Questions that have waited for a new session get their verdicts all at once, which count as one.
+                let test = entry.test.as_mut().filter(|test| !is_within(test.refused_at, now, TRY_INTERVAL / 4));
+                let Some(test) = test else { return };
+                (test.refusals, test.refused_at) = (test.refusals + 1, Some(now));
                 if test.refusals >= REFUSALS_MAX {
                     self.fail(flow);
                 }

@@ -9,6 +9,7 @@ mod arriving;
 mod leaving;
 #[cfg(test)]
 mod tests;
+mod withdrawal;
 
 use super::segment::{FIN, RST};
 use arctic_core::{
@@ -96,6 +97,7 @@ pub struct Gate {
     routers: BTreeMap<IpAddr, u8>,
     /// The flow of the last first fragment that has left. The others follow it at once.
     fragmented: Option<Flow>,
+    reloaded_at: Option<Mono>,
     pub effects: Vec<Effect>,
 }
 
