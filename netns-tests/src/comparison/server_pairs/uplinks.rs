@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
 
-use super::flow::{Flow, Probe, Sender};
+use super::flow::{Probe, Sender};
 use super::generator::{ClosedPort, Server, Settings};
 use super::network::Network;
 use super::pair::Pair;
@@ -54,10 +54,11 @@ impl Uplinks {
         Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed, unseen: BTreeSet::new() })
     }
 
-    /// Notes flows that have begun on the wire. Behind NAT, their connections stay there, because they may be another machine's.
-    pub(crate) fn note_unseen(&mut self, settings: &Settings, flows: &[[Flow; 2]]) {
+    /// Notes the clients' ports of flows whose start an agent has not seen. Behind NAT, their connections stay on the wire, because
+    /// they may be another machine's.
+    pub(crate) fn note_unseen(&mut self, settings: &Settings, ports: impl Iterator<Item = u16>) {
         if settings.servers.iter().any(Server::is_behind_nat) {
-            self.unseen.extend(flows.iter().map(|[_, flow]| flow.source_port));
+            self.unseen.extend(ports);
         }
     }
 

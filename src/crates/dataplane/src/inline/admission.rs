@@ -193,13 +193,13 @@ impl Running {
 
         let (now, subject) = (out.now, Subject::of(probe, &header, false));
         self.with_gate(out, |gate| {
-            gate.handle_probe(now, subject, hop_limit_of(probe, &header));
             // NAT resets a segment that it finds invalid, so a withdrawal after a crash would come too late.
             if let Subject::Own(flow, Kind::Opening(_)) = subject
                 && (remote.is_behind_nat || offered != header.dest)
             {
                 gate.withdraw_probe(now, flow);
             }
+            gate.handle_probe(now, subject, hop_limit_of(probe, &header));
         });
     }
 

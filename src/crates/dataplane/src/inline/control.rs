@@ -184,16 +184,23 @@ impl Running {
         let lost = BTreeSet::from_iter(changed.iter().filter(is_lost).copied());
         let is_uncarried = |address: &&IpAddr| standing(&remotes, address) != Some(Standing::Carried);
         let uncarried = BTreeSet::from_iter(changed.iter().filter(is_uncarried).copied());
-        admission.remotes = remotes;
+        let before = std::mem::replace(&mut admission.remotes, remotes);
         drop(admission);
 
         self.keep_connections(|address| changed.contains(&address));
         if !uncarried.is_empty() {
+            // Behind NAT, each probe has been withdrawn on its arrival.
+            let own = lock(&self.control).own.clone();
+            let is_selected = |Flow { local, remote, .. }: Flow| {
+                uncarried.contains(&remote.ip())
+                    && before.get(&remote.ip()).is_some_and(|remote| !remote.is_behind_nat)
+                    && own.with_local(local.ip()).is_some_and(|own| own.offered == own.local)
+            };
             let now = self.sessions().now();
             self.with_output(|out| {
                 self.with_gate(out, |gate| {
                     gate.abandon_tests(|address| lost.contains(&address));
-                    gate.withdraw_probes(now, |address| uncarried.contains(&address));
+                    gate.withdraw_probes(now, is_selected);
                 });
             });
         }

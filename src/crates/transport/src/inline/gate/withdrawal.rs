@@ -5,10 +5,11 @@
 use super::{Gate, Way, is_within};
 use crate::inline::probe::withdrawal_of;
 use arctic_core::{model::Mono, wire::inline::Flow};
-use std::{net::IpAddr, time::Duration};
+use std::time::Duration;
 
 /// How long a firewall may remember a SYN without a response. Linux does so for 120 s.
 const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(180);
+const TOGETHER: Duration = Duration::from_millis(20);
 
 impl Gate {
     /// Notes that this process has replaced another, whose connections may be young.
@@ -16,16 +17,20 @@ impl Gate {
         self.reloaded_at = Some(now);
     }
 
-    /// Withdraws the probe that has just arrived for a flow.
+    /// Withdraws a probe that has just arrived, before it is handled. One withdrawal serves all that arrive together, and NAT would
+    /// let a second one through untranslated.
     pub fn withdraw_probe(&mut self, now: Mono, flow: Flow) {
+        if is_within(self.flows.get(&flow).and_then(|entry| entry.proof).map(|(at, _)| at), now, TOGETHER) {
+            return;
+        }
         withdrawal_of(flow, 0).into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
     }
 
-    /// Prepares the wire for the young connections with the addresses that `is_selected` names. Both ends do so, because either
+    /// Prepares the wire for the young connections that `is_selected` names. Both ends do so, because either
     /// agent may have failed.
-    pub fn withdraw_probes(&mut self, now: Mono, is_selected: impl Fn(IpAddr) -> bool) {
+    pub fn withdraw_probes(&mut self, now: Mono, is_selected: impl Fn(Flow) -> bool) {
         let mut withdrawals = vec![];
-        for (flow, entry) in self.flows.iter().filter(|(flow, _)| is_selected(flow.remote.ip())) {
+        for (flow, entry) in self.flows.iter().filter(|(flow, _)| is_selected(**flow)) {
             let probed_at =
                 entry.tcp.opening.and(entry.tested_at).or(entry.proof.map(|(at, _)| at)).or(self.reloaded_at);
             let is_carried = entry.way == Way::Session && entry.tcp.is_open && !entry.tcp.is_closed();
