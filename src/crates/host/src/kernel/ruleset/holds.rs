@@ -51,8 +51,7 @@ impl Ruleset {
     }
 
     fn exempt_from_holds(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
-        let has_way =
-            [self.has_mark(self.mask.own()), Match::DestNotForwarded].into_iter().chain(self.captured_marks());
+        let has_way = self.captured_or_own_marks().chain([Match::DestNotForwarded]);
         let delivered = |family| Some([self.leaves_tunnel()?, Match::SourceOutside(onward_network(family))]);
         let direct = self.unheld.iter().flat_map(|selector| selector.conditions(self.mask));
 

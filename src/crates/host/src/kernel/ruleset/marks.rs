@@ -55,8 +55,18 @@ impl Ruleset {
 
     /// Returns the conditions of which a captured packet meets one. Other programs may use the remaining fwmarks.
     pub(super) fn captured_marks(&self) -> impl Iterator<Item = Match> {
+        self.service_marks().chain([self.has_mark(self.mask.established())])
+    }
+
+    /// Like [`Self::captured_marks`], with the agent's own fwmark. That differs from the established one in a single bit.
+    pub(super) fn captured_or_own_marks(&self) -> impl Iterator<Item = Match> {
+        let established = self.mask.established();
+        self.service_marks().chain([Match::Mark { value: established, mask: established }])
+    }
+
+    fn service_marks(&self) -> impl Iterator<Item = Match> {
         let of_services = |(value, mask): (u32, u32)| Match::Mark { value, mask: mask & !self.mask.tunnel_bit() };
-        self.mark_blocks().into_iter().map(of_services).chain([self.has_mark(self.mask.established())])
+        self.mark_blocks().into_iter().map(of_services)
     }
 
     /// Like [`Self::captured_marks`], for only the fwmarks that lead to the tunnel's device.

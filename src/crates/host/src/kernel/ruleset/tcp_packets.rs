@@ -20,10 +20,6 @@ pub const AS_PACKETS_FOR: Duration = Duration::from_secs(600);
 /// The TCP options MD5 (RFC 2385) and AO (RFC 5925), whose signatures only the two ends can make.
 const SIGNATURE_OPTIONS: [u8; 2] = [19, 29];
 
-fn probe_sources(family: Family) -> String {
-    format!("probes{}", if family == Family::V4 { 4 } else { 6 })
-}
-
 impl Ruleset {
     pub(super) fn has_tcp_packets(&self) -> bool {
         self.carries_tcp_packets
@@ -108,11 +104,6 @@ impl Ruleset {
         };
 
         table.chain("probe", rules![self.pass_holds(), accept([], "skip a probe of the agent")]);
-        for family in Family::BOTH {
-            let mut aliases = probe_aliases(family).map(Into::into).to_vec();
-            aliases.sort();
-            table.set(&probe_sources(family), Elements::Networks(family, aliases));
-        }
         table.chain("packets_from_tunnel", self.packets_from_tunnel());
         table.chain("packets_arriving", rules![to_alias.clone(), jump([], "exclusions"), goto([], "routes")]);
         table.chain("packets_leaving", rules![to_alias, jump([], "exclusions"), goto([], "routes_output")]);
@@ -125,7 +116,8 @@ impl Ruleset {
     }
 
     fn packets_from_tunnel(&self) -> Vec<Rule> {
-        let probes = in_both_families(|family| goto([Match::SourceIn(family, probe_sources(family))], "probe"));
+        let probes =
+            in_both_families(|family| probe_aliases(family).map(|alias| goto([Match::Source(alias.into())], "probe")));
         let onward =
             in_both_families(|family| goto([AS_PACKETS, Match::Source(onward_network(family))], "packets_arriving"));
 
