@@ -1,4 +1,4 @@
-//! Runs the recipes of docs/guide/layouts.md and beside-the-router.md, and those for servers behind 1:1 NAT.
+//! Runs the port forward of docs/guide/bonded-internet.md, the recipes of beside-the-router.md, and those for 1:1 NAT.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use netns_tests::recipe::{Reader, Recipe, Way};
 use netns_tests::topology::at;
 use netns_tests::world::{ATTEMPT, DEADLINE, PRODUCT, SHORT, wait};
 
-const GUIDE: &str = include_str!("../../docs/guide/layouts.md");
+const GUIDE: &str = include_str!("../../docs/guide/bonded-internet.md");
 
 #[test]
 fn a_port_forward_reaches_a_machine_behind_nat_with_the_visitors_address() {

@@ -1,4 +1,4 @@
-//! Tests `up --host-to-host` and docs/guide/two-servers.md.
+//! Tests `up --host-to-host`, docs/guide/two-servers.md and host-to-host.md.
 
 use netns_tests::house::{Mirror, PORT, wait_for_source};
 use netns_tests::recipe::Way;
@@ -120,7 +120,7 @@ mod slow {
     fn the_guide_shows_the_real_output_for_a_tunnel() {
         require!(PRODUCT);
         let mut way = Way::two_servers(false).unwrap();
-        way.set_up_section("two-servers.md", "A tunnel").unwrap();
+        way.set_up_section("host-to-host.md", "Set up the tunnel").unwrap();
         block(&way, &format!("th dport {PORT}"));
         wait_until_each_sees_the_other(&way, IPV4);
     }
@@ -132,7 +132,7 @@ mod slow {
         way.add_wireguard().unwrap();
         guard_vpn(&way);
         let mirror = Mirror::start(way.shell("london").host(), VPN[0]).unwrap();
-        way.set_up_section("beside-the-router.md", "Beside a VPN").unwrap();
+        way.set_up_section("host-to-host.md", "Beside a VPN").unwrap();
         drop(mirror);
 
         block(&way, "th dport 51820");
