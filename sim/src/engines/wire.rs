@@ -202,11 +202,16 @@ impl Wire for FakeWire {
         Ok(())
     }
 
-    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>> {
+    fn take_probe(&self) -> Option<Vec<u8>> {
+        let probes = &mut lock(&self.state).probes;
+        (!probes.is_empty()).then(|| probes.remove(0))
+    }
+
+    fn probe_arrived(&self) -> BoxFuture<'_, ()> {
         Box::pin(poll_fn(|cx| {
             let mut state = lock(&self.state);
             state.probe_reader = Some(cx.waker().clone());
-            if state.probes.is_empty() { Poll::Pending } else { Poll::Ready(std::mem::take(&mut state.probes)) }
+            if state.probes.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         }))
     }
 

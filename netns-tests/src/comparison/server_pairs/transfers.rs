@@ -10,7 +10,7 @@ use crate::comparison::plan::{DualStack, FAMILIES};
 use crate::duplex::{Duplex, Ending, connect};
 
 /// Each transfer has the same ports as the one before it.
-pub(super) const SOURCE_PORT: u16 = port::SOURCES.start - 1001;
+const SOURCE_PORT: u16 = port::SOURCES.start - 1001;
 
 /// What may become of the transfers.
 #[derive(Clone, Copy, PartialEq, Eq)]

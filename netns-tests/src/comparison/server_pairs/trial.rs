@@ -43,10 +43,9 @@ pub(crate) fn run<'a>(
     scenario: Scenario,
     subject: &Subject,
 ) -> Result<()> {
-    let mut uplinks = Uplinks::watch(pair.arctic, pair.settings)?;
+    let uplinks = Uplinks::watch(pair.arctic, pair.settings)?;
     let older_than_up = pair.compare("a new flow", &between_servers(pair.settings, &[Tcp, Udp], &[port::OPEN]))?;
     uplinks.require_traffic_in_clear()?;
-    uplinks.note_unseen(pair.settings, source_ports(&older_than_up));
 
     pair.phase = "after `up`".into();
     let agents = Agents::set_up(pair.arctic, pair.settings, subject)?;
@@ -84,10 +83,6 @@ pub(crate) fn run<'a>(
         trial.pair.record("the retransmits of a dropped SYN", twins[0].probe, &outcomes);
     }
     Ok(())
-}
-
-fn source_ports(flows: &[Twins]) -> impl Iterator<Item = u16> {
-    flows.iter().map(|[_, flow]| flow.source_port)
 }
 
 impl<'a> Trial<'a, '_> {
@@ -233,7 +228,6 @@ impl<'a> Trial<'a, '_> {
 
         let opened_on_the_wire = between_servers(self.pair.settings, &[Tcp, Udp], &[port::OPEN]);
         let opened_on_the_wire = self.pair.compare("a new flow", &opened_on_the_wire)?;
-        self.uplinks.note_unseen(self.pair.settings, source_ports(&opened_on_the_wire));
         self.packets.extend(opened_on_the_wire);
         Ok(())
     }
@@ -241,11 +235,7 @@ impl<'a> Trial<'a, '_> {
     fn recover(&mut self, outage: Outage, side: usize) -> Result<()> {
         self.pair.phase = format!("after the recovery from {} at {}", outage.name(), NAMES[side]);
         match outage {
-            Outage::Stop | Outage::Kill => {
-                let open = source_ports(&self.packets).chain(source_ports(&self.proxied));
-                self.uplinks.note_unseen(self.pair.settings, open.chain([super::transfers::SOURCE_PORT]));
-                self.agents.start(side)?;
-            }
+            Outage::Stop | Outage::Kill => self.agents.start(side)?,
             Outage::Hang => self.agents.get(side)?.process().signal(Signal::CONT)?,
             Outage::Down => drop(self.agents.operators[side].ok(&["up", "--no-invite"])?),
             Outage::BlockedPorts | Outage::BlockedInbound => {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Result, bail, ensure};
 
 use super::flow::{Probe, Sender};
-use super::generator::{ClosedPort, Server, Settings};
+use super::generator::{ClosedPort, Settings};
 use super::network::Network;
 use super::pair::Pair;
 use super::plan::{SIDES, other, port};
@@ -32,8 +32,6 @@ pub(crate) struct Uplinks {
     samples: Vec<Probe>,
     /// Where the provider drops new flows, and whether of TCP. Arctic leaves those to the wire.
     closed: BTreeSet<(SocketAddr, bool)>,
-    /// The clients' ports of the connections that stay on the wire.
-    unseen: BTreeSet<u16>,
 }
 
 impl Uplinks {
@@ -51,15 +49,7 @@ impl Uplinks {
             ((settings.servers[closed.side].public.ip(closed.family), closed.port).into(), closed.is_tcp)
         };
         let closed = settings.closed_at_provider.iter().map(place).collect();
-        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed, unseen: BTreeSet::new() })
-    }
-
-    /// Notes the clients' ports of flows whose start an agent has not seen. Behind NAT, their connections stay on the wire, because
-    /// they may be another machine's.
-    pub(crate) fn note_unseen(&mut self, settings: &Settings, ports: impl Iterator<Item = u16>) {
-        if settings.servers.iter().any(Server::is_behind_nat) {
-            self.unseen.extend(ports);
-        }
+        Ok(Uplinks { taps: [london?, tokyo?], addresses, samples, closed })
     }
 
     /// From now on, Arctic must also carry the address of this side that the probe goes to.
@@ -82,8 +72,6 @@ impl Uplinks {
                 self.addresses[side].contains(&packet.source.ip())
                     && self.addresses[other(side)].contains(&packet.destination.ip())
                     && !self.closed.contains(&(packet.destination, packet.is_tcp()))
-                    && !(packet.is_tcp()
-                        && [packet.source, packet.destination].iter().any(|end| self.unseen.contains(&end.port())))
             };
             let packets = self.taps[side].take()?.into_iter().filter(is_offered);
             clear.extend(

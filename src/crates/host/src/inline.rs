@@ -60,8 +60,10 @@ pub trait Wire: Send + Sync {
     fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize>;
     /// Lets an IP packet leave as the last captured one with its addresses would have.
     fn release(&self, packet: &[u8]) -> io::Result<()>;
-    /// Waits for the next probes that have arrived on an inline interface. This is cancel-safe.
-    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>>;
+    /// Waits until a further probe may have arrived. This is cancel-safe.
+    fn probe_arrived(&self) -> BoxFuture<'_, ()>;
+    /// Returns the next probe that has arrived on an inline interface.
+    fn take_probe(&self) -> Option<Vec<u8>>;
     /// Sets by how much the hop limit of the packets from an address is lowered when they arrive.
     fn set_routers(&self, remote: IpAddr, routers: u8);
     /// Makes a packet arrive on the interface by which the probes with its addresses come. Its frame begins with at least the

@@ -61,6 +61,25 @@ impl Listener {
         Ok(Self(unsafe { AsyncFd::register(netlink) }?))
     }
 
+    /// Waits until a packet has arrived since the last call. This is cancel-safe.
+    pub(crate) async fn arrived(&self) -> io::Result<()> {
+        self.0.readable().await.map(|mut ready| ready.clear_ready())
+    }
+
+    /// Returns the next packet that `parse` accepts, without waiting. With a threshold of 1, each has its own datagram.
+    pub(crate) fn take<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Option<T>> {
+        loop {
+            let datagram = match self.0.get_ref().receive() {
+                Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => continue,
+                received => received?,
+            };
+            let Some(datagram) = datagram else { return Ok(None) };
+            if let Some(packet) = parse_packets(&datagram, &parse).pop() {
+                return Ok(Some(packet));
+            }
+        }
+    }
+
     /// Waits for the next packets, and applies `parse` to each. This is cancel-safe.
     pub(crate) async fn receive<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Vec<T>> {
         loop {

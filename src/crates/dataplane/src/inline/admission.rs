@@ -25,6 +25,9 @@ use std::{
 };
 use tokio::time::sleep;
 
+/// The most probes that are handled before other work has its turn.
+const PROBES_BATCH: usize = 1024;
+
 /// The gate, and what `control` has last decided for it.
 #[derive(Default)]
 pub(super) struct Admission {
@@ -62,7 +65,7 @@ impl Admission {
 }
 
 impl Running {
-    /// Returns whether a captured frame may enter the session. Any other has been put on the wire.
+    /// Returns whether a captured frame may enter the session. Any other has been put on the wire, or waits in the gate.
     pub(super) fn admit_leaving(self: &Arc<Self>, out: &mut Output<'_>, frame: &mut [u8]) -> bool {
         let Some((packet, Ok(header))) = Offload::of(frame).map(|(_, packet)| (packet, Header::parse(packet))) else {
             self.release(frame);
@@ -148,8 +151,8 @@ impl Running {
         let local = lock(&self.packets).local_address(offered.local.ip());
         let Some((remote, local)) = remote.filter(|remote| remote.peer == peer).zip(local.ok()) else { return };
 
-        // A process that is still setting up the wire would take every probe for lost.
-        if verdict == Verdict::Wanted && self.status.borrow().faults.is_none() {
+        // A process that is still setting up the wire, or is behind with reading, would take the probe for lost.
+        if verdict == Verdict::Wanted && (self.status.borrow().faults.is_none() || !self.read_probes(out)) {
             return;
         }
         // Without UDP, the flow's first datagrams are probably lost, so the gate must keep its copies for the wire.
@@ -163,6 +166,7 @@ impl Running {
 
     /// Receives the peers' probes, and runs the gate's timers.
     pub(super) async fn serve_gate(self: &Arc<Self>) -> Infallible {
+        let mut has_read_all = true;
         loop {
             let due_at = {
                 let admission = &mut *lock(&self.admission);
@@ -170,20 +174,28 @@ impl Running {
                 admission.due_at
             };
             let wait = due_at.map(|at| at.saturating_since(self.sessions().now()));
-            let probes = tokio::select! {
+            tokio::select! {
                 biased;
-                probes = self.wire.probes() => probes,
+                () = tokio::task::yield_now(), if !has_read_all => {}
+                () = self.wire.probe_arrived() => {}
                 () = self.gate_timer.notified() => continue,
-                () = sleep(wait.unwrap_or_default()), if wait.is_some() => vec![],
-            };
+                () = sleep(wait.unwrap_or_default()), if wait.is_some() => {}
+            }
 
             self.with_output(|out| {
-                probes.iter().for_each(|probe| self.handle_probe(out, probe));
+                has_read_all = self.read_probes(out);
                 let now = out.now;
                 self.with_gate(out, |gate| gate.handle_timeout(now));
             });
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    /// Handles the probes that have arrived, and returns whether those were all.
+    fn read_probes(self: &Arc<Self>, out: &mut Output<'_>) -> bool {
+        let _turn = lock(&self.probe_reader);
+        let probes = std::iter::from_fn(|| self.wire.take_probe()).take(PROBES_BATCH);
+        probes.map(|probe| self.handle_probe(out, &probe)).count() < PROBES_BATCH
     }
 
     fn handle_probe(self: &Arc<Self>, out: &mut Output<'_>, probe: &[u8]) {
@@ -246,6 +258,13 @@ impl Running {
         match effect {
             Effect::Probe(probe) => self.put_on_wire(&probe),
             Effect::Release(mut frame) => self.release(&mut frame),
+            Effect::Carry(mut frame) => {
+                let mut deferred = vec![];
+                if let Some(leaving) = self.follow_leaving(out, &frame, &mut deferred) {
+                    self.send_frame(out, &mut frame, leaving);
+                }
+                self.send_deferred(out, &mut deferred);
+            }
             Effect::Routers(address, routers) => self.wire.set_routers(address, routers),
             Effect::Pin(Flow { local, remote, .. }, pin) => self.write_pin(TcpEnds { local, remote }, pin),
             Effect::Tell(flow, verdict) => {
@@ -289,6 +308,6 @@ fn with_local(flow: Flow, address: IpAddr) -> Flow {
 /// Returns the connection of a segment that cannot open one.
 fn tcp_ends(subject: Subject) -> Option<TcpEnds> {
     use Kind::{Answering, Segment};
-    let Subject::Own(Flow { protocol: TCP, local, remote }, Answering | Segment(_)) = subject else { return None };
+    let Subject::Own(Flow { protocol: TCP, local, remote }, Answering(_) | Segment(_)) = subject else { return None };
     Some(TcpEnds { local, remote })
 }

@@ -201,6 +201,7 @@ impl Running {
                 self.with_gate(out, |gate| {
                     gate.abandon_tests(|address| lost.contains(&address));
                     gate.withdraw_probes(now, is_selected);
+                    gate.expose(|address| uncarried.contains(&address));
                 });
             });
         }

@@ -83,6 +83,8 @@ struct Running {
     admission: Mutex<Admission>,
     /// Wakes the task of the gate's timers, because an earlier one has been set.
     gate_timer: Notify,
+    /// Held from reading a probe until the gate knows it, so that no other thread reports it as missing meanwhile.
+    probe_reader: Mutex<()>,
     /// Whether an older process has handed over, whose connections this one has not seen.
     is_reload: bool,
     packets: Mutex<Packets>,
@@ -198,6 +200,7 @@ impl Inline {
             news: Notify::new(),
             admission: Mutex::new(admission),
             gate_timer: Notify::new(),
+            probe_reader: Mutex::default(),
             is_reload,
             packets: Mutex::new(Packets::new(admit)),
             wire,
@@ -264,7 +267,7 @@ impl Running {
             tokio::select! {
                 biased;
                 changed = planned.changed() => if changed.is_err() { return },
-                () = self.wire.damaged() => {}
+                () = self.wire.damaged() => lock(&self.admission).gate.expose(|_| true),
                 () = sleep(REPAIR_INTERVAL) => {}
             }
             let Some(plan) = planned.borrow_and_update().clone() else { continue };

@@ -113,15 +113,14 @@ impl LinuxWire {
         Some(logged.packet.to_vec())
     }
 
-    async fn wait_for_probes(&self) -> Vec<Vec<u8>> {
+    async fn wait_for_probe(&self) {
         let mut listeners = self.probes.subscribe();
         loop {
             let listener = listeners.borrow_and_update().clone();
-            if let Some(listener) = listener {
-                match listener.receive(|logged| self.read_probe(logged)).await {
-                    Ok(probes) => return probes,
-                    Err(e) => tracing::warn!("cannot receive the probes of the inline peers: {e}"),
-                }
+            if let Some(listener) = listener
+                && listener.arrived().await.is_ok()
+            {
+                return;
             }
             // `self` owns the sender, so the channel stays open.
             let _ = listeners.changed().await;
@@ -228,8 +227,14 @@ impl Wire for LinuxWire {
         packet::send_to_next_hop(&self.releasing, hop.uplink, hop.mac, packet)
     }
 
-    fn probes(&self) -> BoxFuture<'_, Vec<Vec<u8>>> {
-        Box::pin(self.wait_for_probes())
+    fn probe_arrived(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.wait_for_probe())
+    }
+
+    fn take_probe(&self) -> Option<Vec<u8>> {
+        let listener = self.probes.borrow().clone()?;
+        let taken = listener.take(|logged| self.read_probe(logged));
+        taken.inspect_err(|e| tracing::warn!("cannot receive the probes of the inline peers: {e}")).ok()?
     }
 
     fn set_routers(&self, remote: IpAddr, routers: u8) {

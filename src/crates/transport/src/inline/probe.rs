@@ -31,8 +31,8 @@ const ICMP_REDIRECT: u8 = 5;
 pub enum Kind {
     /// A SYN without an ACK, with its sequence number.
     Opening(u32),
-    /// A SYN-ACK.
-    Answering,
+    /// A SYN-ACK, with the sequence number of the SYN that it acknowledges.
+    Answering(u32),
     /// Another TCP segment, with its flags.
     Segment(u8),
     Datagram,
@@ -80,11 +80,12 @@ impl Subject {
 
 /// A SYN with a FIN or a reset has no kind. It passes rules that stop a plain SYN, so it must not prove one.
 fn kind_of_segment(tcp: &[u8; TCP_HEADER_BYTES]) -> Option<Kind> {
+    let word = |at: usize| u32::from_be_bytes([tcp[at], tcp[at + 1], tcp[at + 2], tcp[at + 3]]);
     match tcp[13] {
         flags if flags & SYN == 0 => Some(Kind::Segment(flags)),
         flags if flags & (FIN | RST) != 0 => None,
-        flags if flags & ACK != 0 => Some(Kind::Answering),
-        _ => Some(Kind::Opening(u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]))),
+        flags if flags & ACK != 0 => Some(Kind::Answering(word(8).wrapping_sub(1))),
+        _ => Some(Kind::Opening(word(4))),
     }
 }
 
@@ -117,6 +118,19 @@ pub fn withdrawal_of(flow: Flow, opening: u32) -> Option<Vec<u8>> {
     let (_, packet) = Offload::of(&frame)?;
     let header = Header::parse(packet).ok()?;
     Some(with_transport(packet, &header, packet[header.transport..header.len].to_vec()))
+}
+
+/// Returns the probes that make a firewall forget the connection of a segment, wherever it has last seen it. Conntrack accepts any
+/// reset that continues the segment before it. Their number lies beyond the connection's end, so that the real one ignores them.
+pub fn closing_of(packet: &[u8], header: &Header) -> [Vec<u8>; 2] {
+    let segment = &packet[header.transport..header.len];
+    let mut tcp = transport_of_probe(segment, TCP);
+    let beyond = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]).wrapping_add(segment.len() as u32);
+    tcp[4..8].copy_from_slice(&beyond.to_be_bytes());
+    [ACK, RST].map(|flags| {
+        tcp[13] = flags;
+        with_transport(packet, header, tcp.clone())
+    })
 }
 
 /// Returns a probe with the IP header of `packet`.

@@ -54,9 +54,11 @@ impl Gate {
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return !needs_proof };
 
         if !needs_proof {
-            Self::end_test(entry, &mut self.kept_bytes);
-            if let Kind::Segment(flags) = kind {
-                entry.tcp.follow(flags, false);
+            Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);
+            match kind {
+                Kind::Segment(flags) => entry.tcp.follow(flags, false),
+                Kind::Answering(opening) => entry.tcp.answered = Some(opening),
+                Kind::Opening(_) | Kind::Datagram => {}
             }
             return true;
         }
@@ -108,7 +110,7 @@ impl Gate {
         if matches!(kind, Kind::Segment(flags) if flags & RST != 0) {
             return;
         }
-        if matches!(kind, Kind::Answering | Kind::Segment(_)) {
+        if matches!(kind, Kind::Answering(_) | Kind::Segment(_)) {
             if let Some(entry) = self.flows.get_mut(&flow) {
                 entry.tcp.has_passed[0] = true;
                 Self::move_if_shown(entry, flow, &mut self.effects);

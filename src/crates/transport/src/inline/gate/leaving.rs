@@ -2,7 +2,10 @@
 
 use super::{Effect, Entry, Gate, Kept, Outlook, PROOF_LASTS, REPLIES_FOR, Standing, Tcp, Way, is_within};
 use crate::{
-    inline::probe::{Kind, Subject, probe_of},
+    inline::{
+        probe::{Kind, Subject, probe_of},
+        segment::RST,
+    },
     iptun::packet::{Header, Part},
 };
 use arctic_core::{
@@ -37,7 +40,7 @@ pub(super) struct Test {
     due_at: Mono,
     ends_at: Mono,
     round_trip: Duration,
-    /// The frames that have entered the session, and that the peer drops if the test fails.
+    /// The frames that take the wire if the test fails. The peer drops those that have entered the session.
     pub copies: Kept,
 }
 
@@ -56,7 +59,10 @@ impl Gate {
         let (flow, way) = match subject {
             _ if outlook.standing == Standing::Unavailable => return Way::Wire,
             Subject::Unfit => return Way::Wire,
-            Subject::Error(flow) => return self.flows.get(&flow).map_or(Way::Session, |entry| entry.way),
+            Subject::Error(flow) => {
+                let is_carried = self.flows.get(&flow).is_none_or(|entry| entry.way == Way::Session);
+                return if is_carried { Way::Session } else { Way::Wire };
+            }
             Subject::LaterFragment => {
                 let Some(entry) = self.fragmented.and_then(|flow| self.flows.get(&flow)) else { return Way::Wire };
                 (self.fragmented, entry.way)
@@ -64,7 +70,7 @@ impl Gate {
             Subject::Own(flow, kind) => {
                 let way = match kind {
                     Kind::Opening(seq) => self.open(now, flow, seq, captured, outlook),
-                    Kind::Answering => self.answer(now, flow),
+                    Kind::Answering(_) => self.answer(now, flow),
                     Kind::Segment(flags) => return self.send_segment(now, flow, flags, captured, outlook),
                     Kind::Datagram => self.send_datagram(now, flow, captured, outlook),
                 };
@@ -91,7 +97,7 @@ impl Gate {
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) else { return };
         entry.way = Way::Session;
         match kind {
-            Kind::Opening(_) | Kind::Answering => entry.tcp = Tcp::default(),
+            Kind::Opening(_) | Kind::Answering(_) => entry.tcp = Tcp::default(),
             Kind::Segment(flags) => entry.tcp.follow(flags, true),
             Kind::Datagram => {}
         }
@@ -99,7 +105,9 @@ impl Gate {
 
     fn open(&mut self, now: Mono, flow: Flow, seq: u32, captured: Captured<'_>, outlook: Outlook) -> Way {
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Wire) else { return Way::Wire };
-        if entry.tcp.opening == Some(seq) && (entry.test.is_some() || entry.way == Way::Wire) {
+        // A repeated SYN may have crossed its response. A new test would then find none, and blame the wire.
+        let is_repeated = entry.tcp.opening == Some(seq) && (entry.test.is_some() || entry.way == Way::Wire);
+        if entry.way != Way::Undecided && (is_repeated || entry.tcp.answered == Some(seq)) {
             return entry.way;
         }
 
@@ -114,7 +122,8 @@ impl Gate {
     /// A SYN-ACK takes the way by which its SYN has come.
     fn answer(&mut self, now: Mono, flow: Flow) -> Way {
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Wire) else { return Way::Wire };
-        if entry.tcp.is_closed() {
+        if entry.tcp.is_closed() || entry.way == Way::Undecided {
+            Self::end_test(entry, &mut self.kept_bytes);
             (entry.way, entry.tcp) = (Way::Wire, Tcp::default());
         }
         entry.tcp.has_answered = true;
@@ -122,8 +131,22 @@ impl Gate {
     }
 
     fn send_segment(&mut self, now: Mono, flow: Flow, flags: u8, captured: Captured<'_>, outlook: Outlook) -> Way {
-        let unseen = if outlook.adopts && outlook.standing == Standing::Carried { Way::Session } else { Way::Wire };
-        let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return unseen };
+        let unseen = match outlook.standing {
+            Standing::Carried if outlook.adopts => Way::Session,
+            Standing::Carried => Way::Undecided,
+            _ => Way::Wire,
+        };
+        // Nothing takes the wire in a reload, and a reset may answer a stray segment.
+        let is_adopted = !self.flows.contains_key(&flow) && self.reloaded_at.is_none() && flags & RST == 0;
+        let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else {
+            return if unseen == Way::Session { Way::Session } else { Way::Wire };
+        };
+        entry.tcp.is_exposed |= is_adopted;
+        if entry.way == Way::Undecided {
+            entry.tcp.follow(flags, true);
+            return self.test_unseen(now, flow, captured, outlook);
+        }
+
         // The peer has not answered the SYN, so somebody else has answered its probe.
         if Self::end_test(entry, &mut self.kept_bytes).is_some() {
             entry.way = Way::Wire;
@@ -137,17 +160,40 @@ impl Gate {
             }
             return Way::Wire;
         }
-        if outlook.standing == Standing::Carried {
+        if outlook.standing == Standing::Carried || entry.tcp.is_closed() {
             (entry.tcp.has_passed, entry.tcp.moves_tried) = ([false; 2], 0);
+            self.close_on_wire(now, flow, captured);
             return Way::Session;
         }
 
         let pause = MOVE_PAUSE_MIN * (1 << entry.tcp.moves_tried.min(MOVE_DOUBLINGS_MAX));
         if entry.tcp.moves_tried == 0 || !is_within(entry.tested_at, now, pause) {
             (entry.tested_at, entry.tcp.moves_tried) = (Some(now), entry.tcp.moves_tried.saturating_add(1));
+            entry.tcp.is_exposed = true;
             self.send_probe(now, probe_of(captured.packet, captured.header));
         }
         Way::Session
+    }
+
+    /// Keeps the segments of a connection until its probe shows whose it is. The peer's kernel would reset another machine's.
+    fn test_unseen(&mut self, now: Mono, flow: Flow, captured: Captured<'_>, outlook: Outlook) -> Way {
+        if self.flows[&flow].test.is_none() {
+            self.begin_test(now, flow, probe_of(captured.packet, captured.header), outlook.round_trip);
+        }
+        let Some(test) = self.flows.get_mut(&flow).and_then(|entry| entry.test.as_mut()) else {
+            return self.set_way(flow, Way::Wire);
+        };
+        test.copies.push(captured.frame, &mut self.kept_bytes);
+        Way::Undecided
+    }
+
+    /// Ends the test of a connection that has turned out to be the peer's.
+    pub(super) fn accept_connection(entry: &mut Entry, kept_bytes: &mut usize, effects: &mut Vec<Effect>) {
+        let frames = Self::end_test(entry, kept_bytes).unwrap_or_default();
+        if entry.way == Way::Undecided {
+            entry.way = Way::Session;
+            effects.extend(frames.into_iter().map(Effect::Carry));
+        }
     }
 
     fn send_datagram(&mut self, now: Mono, flow: Flow, captured: Captured<'_>, outlook: Outlook) -> Way {
@@ -265,9 +311,13 @@ impl Gate {
             Verdict::Passed { routers } => {
                 self.routers.insert(flow.remote.ip(), routers);
                 self.effects.push(Effect::Routers(flow.remote.ip(), routers));
-                if Self::end_test(entry, &mut self.kept_bytes).is_some() {
+                if entry.test.is_some() {
+                    Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);
                     (entry.way, entry.passed_at) = (Way::Session, Some(now));
                 }
+            }
+            Verdict::PassedInMidStream if entry.way == Way::Undecided => {
+                Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);
             }
             Verdict::PassedInMidStream if entry.tcp.moves_tried > 0 => {
                 entry.tcp.has_passed[1] = true;
@@ -287,6 +337,7 @@ impl Gate {
                 (entry.is_unknown_to_peer, entry.passed_at) = (true, None);
                 self.begin_test(now, flow, probe, round_trip);
             }
+            Verdict::OnWire if entry.way == Way::Undecided => self.fail(flow),
             Verdict::OnWire if flow.protocol == TCP && entry.way == Way::Session => {
                 entry.way = Way::Wire;
                 self.effects.push(Effect::Pin(flow, Pin::Wire));

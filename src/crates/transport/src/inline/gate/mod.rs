@@ -58,7 +58,7 @@ pub enum Standing {
 #[derive(Debug, Clone, Copy)]
 pub struct Outlook {
     pub standing: Standing,
-    /// Whether a connection that began unseen is surely the peer's. Behind NAT, it may be another machine's.
+    /// Whether a connection that began unseen is surely the peer's. Behind NAT, it may be another machine's, and needs a test.
     pub adopts: bool,
     pub round_trip: Duration,
 }
@@ -67,6 +67,8 @@ pub struct Outlook {
 pub enum Way {
     Session,
     Wire,
+    /// The gate keeps the frames until a test has chosen one of the other ways.
+    Undecided,
 }
 
 /// What the gate asks of its driver.
@@ -76,6 +78,8 @@ pub enum Effect {
     Probe(Vec<u8>),
     /// Put the packets of this frame on the wire.
     Release(Vec<u8>),
+    /// Send this frame through the session.
+    Carry(Vec<u8>),
     /// Handle this datagram of the session, which has waited for its probe.
     Deliver(Flow, Vec<u8>),
     Tell(Flow, Verdict),
@@ -128,6 +132,8 @@ struct Entry {
 struct Tcp {
     /// The sequence number of this host's SYN.
     opening: Option<u32>,
+    /// That of the last SYN which has been answered through the session.
+    answered: Option<u32>,
     has_answered: bool,
     is_open: bool,
     /// Whether the remote and the local end have finished.
@@ -135,6 +141,8 @@ struct Tcp {
     /// Whether the wire has passed a segment in mid-stream, from the peer and to it.
     has_passed: [bool; 2],
     moves_tried: u8,
+    /// Whether the wire may have seen a part of the connection, and must therefore learn of its end.
+    is_exposed: bool,
 }
 
 fn is_within(time: Option<Mono>, now: Mono, limit: Duration) -> bool {

@@ -47,7 +47,7 @@ fn datagram(from: usize) -> Vec<u8> {
 fn segment(from: usize, has_syn: bool, has_ack: bool) -> Vec<u8> {
     let mut tcp = builder(from).tcp(PORTS[from], PORTS[1 - from], 1000, 1000);
     tcp = if has_syn { tcp.syn() } else { tcp };
-    tcp = if has_ack { tcp.ack(1) } else { tcp };
+    tcp = if has_ack { tcp.ack(1001) } else { tcp };
     let mut out = vec![];
     tcp.write(&mut out, &[]).unwrap();
     out
@@ -88,6 +88,7 @@ impl Pair {
         match way {
             Way::Session => self.inject(from, packet),
             Way::Wire => self.released[from] += 1,
+            Way::Undecided => {}
         }
         way
     }
@@ -110,6 +111,7 @@ impl Pair {
                 Effect::Tell(Flow { protocol, local, remote }, verdict) => {
                     send(Message::Verdict(Flow { protocol, local: remote, remote: local }, verdict))
                 }
+                Effect::Carry(packet) => send(Message::Packet(packet)),
                 Effect::Release(_) => self.released[at] += 1,
                 Effect::Deliver(..) => self.delivered[at] += 1,
                 other => self.others.push(other),
@@ -306,4 +308,57 @@ fn a_connection_stays_carried_if_the_peer_has_sent_its_probe_before_its_upgrade_
     let answer = segment(SERVER, true, true);
     pair.gates[SERVER].follow_exempt(pair.now, Subject::of(&answer, &Header::parse(&answer).unwrap(), true));
     assert_eq!(pair.send(SERVER, &segment(SERVER, false, true)), Way::Session);
+}
+
+/// Both ends repeat their part of a handshake after one second, so the two segments often cross.
+#[test]
+fn a_syn_that_crosses_its_response_leaves_the_connection_carried() {
+    for is_reloaded in [false, true] {
+        let mut pair = Pair::new([true; 2]);
+        pair.send(CLIENT, &segment(CLIENT, true, false));
+        pair.run(DELAY);
+        if is_reloaded {
+            pair.gates[CLIENT] = Gate::default();
+        }
+        pair.send(SERVER, &segment(SERVER, true, true));
+        pair.run(DELAY);
+
+        assert_eq!(pair.send(CLIENT, &segment(CLIENT, true, false)), Way::Session);
+        assert_eq!(pair.send(CLIENT, &segment(CLIENT, false, true)), Way::Session);
+    }
+}
+
+// accepts: 127-4
+#[test]
+fn a_connection_that_began_unseen_is_carried_once_its_probe_has_reached_the_peer() {
+    for passes in [true, false] {
+        let mut pair = Pair::new([passes; 2]);
+        for _ in 0..3 {
+            assert_eq!(pair.send(CLIENT, &segment(CLIENT, false, true)), Way::Undecided);
+        }
+        pair.run(SECOND);
+        assert_eq!([pair.delivered[SERVER], pair.released[CLIENT]], if passes { [3, 0] } else { [0, 3] });
+
+        for from in [CLIENT, SERVER] {
+            pair.send(from, &segment(from, false, true));
+            pair.run(SECOND);
+        }
+        assert_eq!((pair.delivered, pair.released), if passes { ([1, 4], [0, 0]) } else { ([0, 0], [4, 1]) });
+        assert_eq!(pair.gates.map(|gate| gate.kept_bytes), [0, 0]);
+    }
+}
+
+#[test]
+fn the_wire_learns_of_the_end_of_a_connection_only_if_it_has_seen_its_middle() {
+    for is_exposed in [false, true] {
+        let mut pair = Pair::connected([true; 2]);
+        pair.gates[CLIENT].expose(|_| is_exposed);
+        for from in [SERVER, CLIENT, CLIENT] {
+            let mut last = vec![];
+            builder(from).tcp(PORTS[from], PORTS[1 - from], 1001, 1000).ack(1001).fin().write(&mut last, &[]).unwrap();
+            assert_eq!(pair.send(from, &last), Way::Session);
+            pair.run(DELAY);
+        }
+        assert_eq!(pair.probes, if is_exposed { 3 } else { 1 });
+    }
 }

@@ -1,11 +1,12 @@
-//! Makes the firewalls on the wire forget the probe of a SYN.
+//! Makes the stateful firewalls on the wire forget a connection of which they have seen only a part.
 //!
-//! A stateful one waits for the response to that SYN, and finds the connection's other segments invalid meanwhile.
+//! After the probe of a SYN, such a firewall waits for the response, and finds the connection's other segments invalid meanwhile. After
+//! a part of the middle, it waits for the end, and may refuse the next connection with the same ports for days.
 
-use super::{Gate, Way, is_within};
-use crate::inline::probe::withdrawal_of;
+use super::{Captured, Gate, Way, is_within};
+use crate::inline::probe::{closing_of, withdrawal_of};
 use arctic_core::{model::Mono, wire::inline::Flow};
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 /// How long a firewall may remember a SYN without a response. Linux does so for 120 s.
 const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(180);
@@ -24,6 +25,20 @@ impl Gate {
             return;
         }
         withdrawal_of(flow, 0).into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
+    }
+
+    /// Notes that the connections with the selected addresses may have taken the wire for a while.
+    pub fn expose(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
+        let selected = self.flows.iter_mut().filter(|(flow, _)| is_selected(flow.remote.ip()));
+        selected.for_each(|(_, entry)| entry.tcp.is_exposed = true);
+    }
+
+    /// Shows the wire the end of a carried connection, if this segment is its last and the wire has seen a part of it.
+    pub(super) fn close_on_wire(&mut self, now: Mono, flow: Flow, last: Captured<'_>) {
+        let Some(tcp) = self.flows.get_mut(&flow).map(|entry| &mut entry.tcp) else { return };
+        if tcp.is_closed() && std::mem::take(&mut tcp.is_exposed) {
+            closing_of(last.packet, last.header).into_iter().for_each(|probe| _ = self.send_probe(now, probe));
+        }
     }
 
     /// Prepares the wire for the young connections that `is_selected` names. Both ends do so, because either
