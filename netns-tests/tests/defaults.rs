@@ -403,6 +403,34 @@ fn a_connection_opens_only_if_its_server_has_accepted_it() {
     assert!(connect(SERVER).is_ok(), "the server has accepted the last connection that it got");
 }
 
+/// The proxy's listener repeats its SYN-ACK after a second, when conntrack no longer knows the connection.
+// accepts: 125-8
+#[test]
+fn a_flush_of_conntrack_opens_no_waiting_connection() {
+    require!(PRODUCT);
+    let pair = Pair::routed("flushed-syn", |_| ());
+    rules(&pair.sites.server, "table inet dead { chain in { type filter hook input priority 0; policy drop; }; }");
+    // The client's second SYN would make a new entry.
+    let once = format!("tcp dport {MIRROR_PORT} tcp flags syn numgen inc mod 100 > 0 drop");
+    rules(
+        &pair.sites.client,
+        &format!("table inet once {{ chain out {{ type filter hook output priority 0; {once}; }}; }}"),
+    );
+
+    std::thread::scope(|scope| {
+        let connect = || TcpStream::connect_timeout(&at(SERVER, MIRROR_PORT), Duration::from_secs(4));
+        let (client, gateway) = (&pair.sites.client, pair.at_london.host());
+        let connecting = scope.spawn(move || client.run(connect));
+        wait("the listener has responded", DEADLINE, || {
+            let entries = gateway.sh("conntrack --dump")?;
+            ensure!(entries.contains("SYN_RECV"), "{entries}");
+            Ok(())
+        });
+        gateway.sh("conntrack --flush").unwrap();
+        assert!(connecting.join().unwrap().is_err());
+    });
+}
+
 mod slow {
     use super::*;
 

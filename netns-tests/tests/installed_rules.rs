@@ -57,7 +57,7 @@ fn an_operator_finds_the_route_early_in_a_short_listing() {
         for table in ["arctic", "arctic_iptun"] {
             let listed = sh(&format!("nft list table inet {table}"));
             assert!(
-                listed.lines().take(140).any(|line| line.contains("10.71.2.0/24") && line.contains("svc_")),
+                listed.lines().take(120).any(|line| line.contains("10.71.2.0/24") && line.contains("svc_")),
                 "{listed}"
             );
         }

@@ -80,6 +80,11 @@ pub(super) fn first_seen_from_below(port: u16) -> Vec<Match> {
     vec![IS_TCP, Match::FirstSeen, Match::NotOpening, Match::SourcePortBelow(port), Match::DestPortFrom(port)]
 }
 
+/// The same for a segment in another `state`, unless it may be an NFS client's.
+fn reply_from_below(state: Match, port: u16) -> [Match; 6] {
+    [IS_TCP, state, Match::NotOpening, Match::SourcePortBelow(port), Match::DestPortFrom(port), NOT_TO_NFS]
+}
+
 impl Ruleset {
     /// Returns the rules for the segments of connections that Arctic does not carry.
     ///
@@ -96,7 +101,7 @@ impl Ruleset {
             self.plain_untracked(),
             accept([Match::Answering], "do not capture a SYN-ACK whose SYN took another path"),
             accept(first_seen_from_below(FIRST_EPHEMERAL_PORT), from_server),
-            accept([first_seen_from_below(FIRST_USER_PORT), vec![NOT_TO_NFS]].concat(), from_server),
+            accept(reply_from_below(Match::NotEstablished, FIRST_USER_PORT), from_server),
         ]
     }
 
@@ -109,20 +114,10 @@ impl Ruleset {
                 "do not capture packets that are exempt from connection tracking"
             )];
         }
-        let from_below = |port| {
-            let ports = [
-                Match::Untracked,
-                IS_TCP,
-                Match::NotOpening,
-                Match::SourcePortBelow(port),
-                Match::DestPortFrom(port),
-                NOT_TO_NFS,
-            ];
-            accept(ports, "do not capture untracked segments whose ports suggest a reply from a server")
-        };
+        let comment = "do not capture untracked segments whose ports suggest a reply from a server";
         match self.is_target && !self.captures.iter().any(Capture::is_for_everything) {
             true => rules![goto([Match::Untracked], "exclusions")],
-            false => rules![[FIRST_EPHEMERAL_PORT, FIRST_USER_PORT].map(from_below)],
+            false => rules![accept(reply_from_below(Match::Untracked, FIRST_EPHEMERAL_PORT), comment)],
         }
     }
 }

@@ -51,6 +51,12 @@ impl Ruleset {
                 [self.accept_with_mark(established)],
                 "keep a reinjected segment on this host, even if its fwmark was overwritten",
             ),
+            // It would miss the chain `answers`. The client's next SYN gives the connection a new entry.
+            rule(
+                [Match::Invalid, Match::Answering, Match::TransparentSocket],
+                [Action::Drop],
+                "discard the proxy's SYN-ACK if conntrack has lost its connection",
+            ),
             // Conntrack has lost this connection, or the proxy opens it from a client's address. The server's segments must not
             // reach the real client, even if the server runs on this host or the socket has closed.
             rule(
