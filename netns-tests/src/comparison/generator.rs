@@ -394,6 +394,7 @@ pub(crate) enum Purpose {
     Servers,
     ServerDisturbances,
     Provider,
+    Path,
 }
 
 impl Dice {

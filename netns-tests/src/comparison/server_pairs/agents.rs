@@ -89,9 +89,9 @@ impl Agents {
 
         let up = |side: usize, flag, value: &str| {
             let mut arguments = up_arguments(&servers.servers[side], subject.mode);
-            // The servers are near each other. An earlier release carries them without being asked.
+            // An earlier release carries near servers without being asked.
             let knows_flag = subject.mode == Mode::Inline && subject.program.first().is_none();
-            arguments.extend(knows_flag.then(|| "--carry-near".to_owned()));
+            arguments.extend((knows_flag && servers.path.has_carry_near()).then(|| "--carry-near".to_owned()));
             operators[side].ok(&arguments.iter().map(String::as_str).chain([flag, value]).collect::<Vec<_>>())
         };
         up(0, "--license-file", license.to_str().context("the license path is not UTF-8")?)?;
@@ -126,19 +126,27 @@ impl Agents {
         self.operators[side] = self.operators[side].clone().with_program(None);
     }
 
-    /// Waits until each server lists the other's addresses as `routed`, and until that is true.
+    /// Waits until each server lists the other's addresses as `routed`, and until that is true. Where the path is no use to
+    /// Arctic, each must give that reason instead.
     pub(crate) fn wait_until_routed(&self, pair: &Pair, uplinks: &Uplinks) {
+        let for_wire = pair.settings.path.reason_for_wire();
+        let is_settled = |offer: &Offer| match for_wire {
+            None => offer.status == "routed",
+            Some(part) => offer.reason.as_ref().is_some_and(|reason| reason.contains(part)),
+        };
         for side in SIDES {
             pair.expect(|| {
                 let offers = self.offers(side)?;
                 for address in uplinks.offered_by(other(side)) {
-                    let is_routed = offers.iter().any(|offer| offer.is_for(address) && offer.status == "routed");
-                    ensure!(is_routed, "{} does not list {address} as routed: {offers:?}", NAMES[side]);
+                    let is_listed = offers.iter().any(|offer| offer.is_for(address) && is_settled(offer));
+                    ensure!(is_listed, "{} does not list {address} as expected: {offers:?}", NAMES[side]);
                 }
                 Ok(())
             });
         }
-        uplinks.wait_until_carried(pair);
+        if for_wire.is_none() {
+            uplinks.wait_until_carried(pair);
+        }
     }
 
     /// Waits until a server says why it has left the other's addresses on the wire.

@@ -28,6 +28,56 @@ pub(crate) struct Settings {
     pub servers: [Server; 2],
     /// The new flows that the provider's stateful firewall drops.
     pub closed_at_provider: Vec<ClosedPort>,
+    pub path: Path,
+}
+
+/// What lies between the servers. They have `--carry-near` unless the variant says otherwise.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Path {
+    Ordinary,
+    /// The same without the flag.
+    Near,
+    /// A long line, also without the flag.
+    Far,
+    /// The provider limits the rate of Arctic's UDP.
+    Throttled,
+    /// Arctic's UDP meets an MTU of 1,200 bytes, which no ICMP error reports.
+    Narrow,
+}
+
+impl Path {
+    fn generate(seed: u64, are_neighbours: bool) -> Path {
+        use Path::*;
+        let choices = [Ordinary, Ordinary, Ordinary, Near, Far, Far, Throttled, Narrow];
+        match Dice::new(seed, Purpose::Path).pick(&choices) {
+            // No router lies between neighbours.
+            Far | Throttled | Narrow if are_neighbours => Ordinary,
+            path => path,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Path::Ordinary => "an ordinary path",
+            Path::Near => "near servers",
+            Path::Far => "far servers",
+            Path::Throttled => "throttled UDP",
+            Path::Narrow => "a small MTU",
+        }
+    }
+
+    pub(crate) fn has_carry_near(self) -> bool {
+        !matches!(self, Path::Near | Path::Far)
+    }
+
+    /// Returns a part of the reason that the servers must give, if their traffic belongs on the wire.
+    pub(crate) fn reason_for_wire(self) -> Option<&'static str> {
+        match self {
+            Path::Near => Some(" is near"),
+            Path::Narrow => Some(" drops packets of 1,280 bytes"),
+            Path::Ordinary | Path::Far | Path::Throttled => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -46,15 +96,26 @@ impl ClosedPort {
 }
 
 impl Settings {
-    pub(crate) fn provider_firewall(&self) -> Table {
+    /// Returns `None` if the provider has no rules, and so no conntrack.
+    pub(crate) fn provider_firewall(&self) -> Option<Table> {
+        let limit = match self.path {
+            Path::Throttled => Some("limit rate over 1 mbytes/second"),
+            Path::Narrow => Some("meta length > 1200"),
+            Path::Ordinary | Path::Near | Path::Far => None,
+        };
+        if limit.is_none() && self.closed_at_provider.is_empty() {
+            return None;
+        }
+
         let mut table = Table::new();
         table.chain("forward", "filter hook forward priority filter");
+        limit.into_iter().for_each(|limit| table.rule(format!("udp dport 51840 {limit} drop")));
         table.rule(ESTABLISHED);
         for &ClosedPort { side, family, is_tcp, port } in &self.closed_at_provider {
             let (ip, protocol) = (family.select("ip", "ip6"), if is_tcp { "tcp" } else { "udp" });
             table.rule(format!("{ip} daddr {} {protocol} dport {port} {DROP}", self.servers[side].public.ip(family)));
         }
-        table
+        Some(table)
     }
 }
 
@@ -154,6 +215,7 @@ impl Configuration {
             has_vxlan: dice.one_in(4),
             servers: SIDES.map(|side| Server::generate(dice, side, are_neighbours)),
             closed_at_provider: (0..provider.pick(&[0, 2, 4, 6])).map(|_| ClosedPort::generate(provider)).collect(),
+            path: Path::generate(seed, are_neighbours),
         };
 
         let firewalls = SIDES.map(|side| {

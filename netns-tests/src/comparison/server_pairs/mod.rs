@@ -25,7 +25,7 @@ use anyhow::{Context, Result};
 
 use super::{allow_many_sockets, write_how_to_repeat};
 pub use agents::{Mode, Program, Subject};
-use generator::Configuration;
+use generator::{Configuration, Path};
 use network::Network;
 use pair::{Findings, Pair};
 use scenario::Scenario;
@@ -46,6 +46,10 @@ impl ServerPair {
         // 0.7.0 carries flows past the provider's rules, so an upgrade would begin with a difference.
         if matches!(subject.program, Program::UpgradedFrom(_)) {
             configuration.settings.closed_at_provider.clear();
+        }
+        // Neither that release nor a tunnel looks at the path.
+        if subject.mode != Mode::Inline || !matches!(subject.program, Program::UnderTest) {
+            configuration.settings.path = Path::Ordinary;
         }
         let scenario = Scenario::draw(seed);
         let findings = Mutex::default();
@@ -71,7 +75,10 @@ impl ServerPair {
     pub fn disturbances(&self) -> Vec<&'static str> {
         let Scenario { outage, recovers, .. } = self.scenario;
         let change = self.scenario.name_of_change(&self.subject.program);
-        [change, outage.name()].into_iter().chain(recovers.then_some("the recovery")).collect()
+        [self.configuration.settings.path.name(), change, outage.name()]
+            .into_iter()
+            .chain(recovers.then_some("the recovery"))
+            .collect()
     }
 }
 
@@ -93,7 +100,8 @@ fn compare(
 impl fmt::Display for ServerPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ServerPair { seed, findings, .. } = self;
-        let scenario = self.scenario.describe(&self.subject.program);
+        let path = self.configuration.settings.path.name();
+        let scenario = format!("{path} and {}", self.scenario.describe(&self.subject.program));
         if self.passed() {
             write!(f, "seed {seed}: {} probes show no difference with {scenario}", findings.probes)?;
             return findings.fallback.iter().try_for_each(|time| write!(f, "; the wire took over within {time:.1?}"));

@@ -7,10 +7,11 @@
 //! ```
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::generator::{Configuration, Guests, Server, Settings, VXLAN_DEVICE};
+use super::generator::{self, Configuration, Guests, Server, Settings, VXLAN_DEVICE};
 use super::plan::*;
 use super::services::Services;
 use crate::comparison::drops::DropLog;
@@ -18,11 +19,13 @@ use crate::comparison::generator::Table;
 use crate::comparison::plan::{DualStack, Family};
 use crate::comparison::script::{Script, new_host};
 use crate::lab::{Host, Lab};
+use crate::wan::{Wan, path::Conditions};
 
 pub(crate) struct Network {
     pub sites: [Site; 2],
     pub stranger: Host,
     provider_drops: DropLog,
+    _detour: Option<Wan>,
     // This field is last, so that everything else is dropped before the lab looks for leftover processes.
     lab: Lab,
 }
@@ -53,12 +56,11 @@ impl Network {
         Script::default().up("eth0", &[STRANGER]).default_route(STRANGER.router()).run(&stranger)?;
 
         let provider_drops = DropLog::open(&internet)?;
-        if !settings.closed_at_provider.is_empty() {
-            reload_firewall(&internet, Some(&settings.provider_firewall()))?;
-        }
+        settings.provider_firewall().iter().try_for_each(|table| reload_firewall(&internet, Some(table)))?;
+        let _detour = (settings.path == generator::Path::Far).then(|| add_detour(&mut lab, &internet)).transpose()?;
 
         let [london, tokyo] = SIDES.map(|side| Site::build(&mut lab, &internet, configuration, side));
-        Ok(Network { sites: [london?, tokyo?], stranger, provider_drops, lab })
+        Ok(Network { sites: [london?, tokyo?], stranger, provider_drops, _detour, lab })
     }
 
     pub(crate) fn scratch(&self) -> &Path {
@@ -107,6 +109,26 @@ fn new_router(lab: &mut Lab, name: &str) -> Result<Host> {
     router.forward()?;
     set_br_netfilter(&router, false)?;
     Ok(router)
+}
+
+/// Leads all that the servers send to a distant router and back, which gives them an RTT of 24 ms.
+fn add_detour(lab: &mut Lab, internet: &Host) -> Result<Wan> {
+    let distant = new_router(lab, "distant")?;
+    let conditions = Conditions { delay: Duration::from_millis(6), ..Conditions::default() };
+    let detour = Wan::connect((internet, &["100.127.0.1/30"]), (&distant, &["100.127.0.2/30"]), conditions, 1)?;
+
+    for (host, device) in [(internet, "wan-distant"), (&distant, "wan-internet")] {
+        host.ip(&format!("link set {device} mtu 9000"))?;
+    }
+    for interfaces in ["all", "wan-internet"] {
+        distant.sysctl(&format!("net/ipv4/conf/{interfaces}/send_redirects"), "0")?;
+    }
+    for family in ["-4", "-6"] {
+        distant.ip(&format!("{family} route add default dev wan-internet"))?;
+        internet.ip(&format!("{family} route add default dev wan-distant table 7"))?;
+        NAMES.iter().try_for_each(|name| internet.ip(&format!("{family} rule add iif {name} table 7")).map(drop))?;
+    }
+    Ok(detour)
 }
 
 fn set_br_netfilter(host: &Host, is_on: bool) -> Result<()> {

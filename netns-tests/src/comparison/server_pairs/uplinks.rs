@@ -91,9 +91,12 @@ impl Uplinks {
         Ok(())
     }
 
-    /// Reports what has left in clear since the last check.
+    /// Reports what has left in clear since the last check, unless all belongs on the wire.
     pub(crate) fn check(&self, pair: &Pair) -> Result<()> {
         let mut clear = self.take_clear()?;
+        if pair.settings.path.reason_for_wire().is_some() {
+            return Ok(());
+        }
         let total = clear.len();
 
         let mut seen = BTreeSet::new();
