@@ -140,7 +140,7 @@ fn save_and_load(check: impl Fn(&Namespace, &str, &str)) {
 fn the_samples_have_every_kind_of_condition_and_action() {
     let tables = samples().into_iter().flat_map(|ruleset| ruleset.program()).chain(traces());
     // `early_acks` saves and loads this one beside a running agent.
-    let tables = tables.chain([inline::table(&WirePlan::default(), MarkMask::default(), 0)]);
+    let tables = tables.chain([inline::table(&WirePlan::default(), MarkMask::default(), 0, &["lo".to_owned()].into())]);
     let rules = tables.flat_map(|table| table.chains).flat_map(|chain| chain.rules);
     let parts = rules.flat_map(|rule| {
         rule.matches

@@ -27,6 +27,8 @@ pub struct WirePlan {
     pub remote: BTreeSet<IpAddr>,
     /// The local and the remote address of the packets to capture.
     pub taken: BTreeSet<(IpAddr, IpAddr)>,
+    /// The remote addresses that are not taken, but whose bursts have yet to end.
+    pub draining: BTreeSet<IpAddr>,
     /// The protocols and ports of this agent, whose packets stay on the wire.
     pub own_ports: BTreeSet<(u8, u16)>,
     /// The same for the agents of the peers.

@@ -190,6 +190,9 @@ impl Control {
             step.plan.peer_ports.extend(offers.addresses.iter().copied().flat_map(sockets));
             peer.plan(id, offers, (&self.own, self.is_stopping), facts, &mut step);
         }
+
+        let busy = facts.busy.iter().map(|route| (route.ends.local.ip(), route.ends.remote.ip()));
+        step.plan.draining = busy.filter(|pair| !step.plan.taken.contains(pair)).map(|(_, remote)| remote).collect();
         step
     }
 }

@@ -162,10 +162,12 @@ pub enum Hook {
     Forward,
     Output,
     Postrouting,
+    /// The hook of one interface, which [`Chain::ingress`] names.
+    Ingress,
 }
 
 impl Hook {
-    /// Every hook, in the order of the kernel's numbers.
+    /// Every hook of the IP stack, in the order of the kernel's numbers.
     pub const ALL: [Self; 5] = [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
 }
 
@@ -177,6 +179,7 @@ impl fmt::Display for Hook {
             Self::Forward => "forward",
             Self::Output => "output",
             Self::Postrouting => "postrouting",
+            Self::Ingress => "ingress",
         })
     }
 }
@@ -198,6 +201,18 @@ pub struct Base {
 }
 
 impl Chain {
+    const INGRESS_NAME_START: &str = "ingress_";
+
+    /// Returns a chain that sees the packets of an interface before any flowtable does.
+    pub fn ingress(interface: &str, rules: Vec<Rule>) -> Self {
+        let name = format!("{}{interface}", Self::INGRESS_NAME_START);
+        Self::base(&name, ChainKind::Filter, Hook::Ingress, i32::MIN + 1, rules)
+    }
+
+    pub fn ingress_interface(&self) -> Option<&str> {
+        self.base.filter(|base| base.hook == Hook::Ingress).and(self.name.strip_prefix(Self::INGRESS_NAME_START))
+    }
+
     pub(crate) fn base(name: &str, kind: ChainKind, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
         Self { name: name.to_owned(), base: Some(Base { kind, hook, priority }), rules }
     }

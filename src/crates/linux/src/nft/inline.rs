@@ -146,6 +146,10 @@ pub(crate) fn is_held(netlink: &Netlink, ends: TcpEnds) -> Result<bool, KernelEr
     Ok(!found.is_empty())
 }
 
-pub(crate) fn is_about_table(message: &Message) -> bool {
-    message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(|name| text(name) == TABLE)
+/// Returns whether a notification is about the table, or about a flowtable, whose interfaces the table must watch.
+pub(crate) fn affects_table(message: &Message) -> bool {
+    const NEWFLOWTABLE: u16 = 22;
+    const DELFLOWTABLE: u16 = 24;
+    let is_about_flowtable = matches!(message.kind & 0xff, NEWFLOWTABLE | DELFLOWTABLE);
+    message.kind >> 8 == SUBSYSTEM && (is_about_flowtable || field(message, 1).is_some_and(|name| text(name) == TABLE))
 }

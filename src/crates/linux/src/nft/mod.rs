@@ -26,7 +26,7 @@ pub(crate) use firewall_check::{
 };
 pub(crate) use liveness::Liveness;
 pub(crate) use liveness::RENEWING;
-pub(crate) use support::{can_count, has_flowtable, has_tftp_helper, lacks};
+pub(crate) use support::{can_count, flowtable_interfaces, has_flowtable, has_tftp_helper, lacks};
 pub(crate) use support::{check_handing_over, delivery_support, has_connection_labels, try_tables};
 pub(crate) use written::Written;
 
@@ -237,6 +237,7 @@ fn write_chain(w: &mut Writer, table: &str, chain: &Chain) {
     w.nested(4, |w| {
         w.be32(1, hook_number(hook));
         w.be32(2, priority.cast_unsigned());
+        chain.ingress_interface().into_iter().for_each(|interface| w.string(3, interface));
     });
     w.be32(5, NF_ACCEPT);
     w.string(7, chain_type(kind));
@@ -249,6 +250,7 @@ const fn hook_number(hook: Hook) -> u32 {
         Hook::Forward => 2,
         Hook::Output => 3,
         Hook::Postrouting => 4,
+        Hook::Ingress => 5,
     }
 }
 

@@ -121,12 +121,21 @@ pub(crate) fn can_count(netlink: &Netlink) -> Result<bool, KernelError> {
 
 /// Returns whether any table has a flowtable.
 pub(crate) fn has_flowtable(netlink: &Netlink) -> Result<bool, KernelError> {
+    Ok(!list_flowtables(netlink)?.is_empty())
+}
+
+/// Returns the interfaces whose arriving packets a flowtable may forward.
+pub(crate) fn flowtable_interfaces(netlink: &Netlink) -> Result<BTreeSet<String>, KernelError> {
+    let listed = list_flowtables(netlink)?;
+    let devices = listed.iter().filter_map(|message| attribute(super::content::field(message, 3)?, 3));
+    Ok(devices.flat_map(attributes).filter(|(kind, _)| *kind == 1).map(|(_, name)| text(name)).collect())
+}
+
+fn list_flowtables(netlink: &Netlink) -> Result<Vec<crate::netlink::Message>, KernelError> {
     /// The subsystem of nftables, and `NFT_MSG_GETFLOWTABLE`.
     const GET_FLOWTABLE: u16 = (10 << 8) | 23;
     let all_families = [0; 4];
-    let listed =
-        netlink.list(GET_FLOWTABLE, crate::netlink::NLM_F_DUMP, "listing flowtables", |w| w.raw(&all_families))?;
-    Ok(!listed.is_empty())
+    netlink.list(GET_FLOWTABLE, crate::netlink::NLM_F_DUMP, "listing flowtables", |w| w.raw(&all_families))
 }
 
 fn trial_of(rules: Vec<Rule>) -> Batch {

@@ -132,7 +132,8 @@ impl Installed {
 
     fn write_table(&mut self, plan: &WirePlan) -> Result<(), KernelError> {
         self.written = None;
-        let table = inline::table(plan, self.mask, rustix::process::geteuid().as_raw());
+        let offloading = nft::flowtable_interfaces(&self.netfilter)?;
+        let table = inline::table(plan, self.mask, rustix::process::geteuid().as_raw(), &offloading);
         if let Err(e) = nft::inline::update(&self.netfilter, &table) {
             // Another program may have given one of the table's names to something else.
             tracing::debug!("the table is replaced, and loses the pins of its connections until they are renewed: {e}");

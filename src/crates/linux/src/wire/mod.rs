@@ -136,7 +136,7 @@ impl LinuxWire {
         loop {
             let mut ready = self.notifications.readable().await?;
             let is_foreign_change = |datagram: &[u8]| {
-                messages(datagram).any(|message| message.port != self.own_port && nft::inline::is_about_table(&message))
+                messages(datagram).any(|message| message.port != self.own_port && nft::inline::affects_table(&message))
             };
             match self.notifications.get_ref().receive() {
                 Ok(None) => ready.clear_ready(),

@@ -97,7 +97,9 @@ fn set(Set { name, elements }: &Set) -> String {
 fn chain(chain: &Chain, is_in_output: bool) -> String {
     let mut lines = vec![format!("\n  chain {} {{", chain.name)];
     if let Some(base) = chain.base {
-        lines.push(format!("    type {:?} hook {} priority {}", base.kind, base.hook, base.priority).to_lowercase());
+        let device = chain.ingress_interface().map(|name| format!(" device {name:?}")).unwrap_or_default();
+        let hook = format!("type {:?} hook {}", base.kind, base.hook).to_lowercase();
+        lines.push(format!("    {hook}{device} priority {}", base.priority));
     }
 
     for rule in &chain.rules {

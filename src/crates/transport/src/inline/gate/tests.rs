@@ -270,8 +270,9 @@ fn an_open_connection_moves_to_the_wire_only_if_that_passes_both_directions() {
 // accepts: 127-2
 #[test]
 fn both_directions_of_a_connection_take_the_wire_if_one_end_has_chosen_it() {
-    let mut pair = Pair::connected([true; 2]);
-    pair.send(CLIENT, &segment(CLIENT, true, false));
+    let (mut pair, mut next_syn) = (Pair::connected([true; 2]), vec![]);
+    builder(CLIENT).tcp(PORTS[CLIENT], PORTS[SERVER], 9000, 1000).syn().write(&mut next_syn, &[]).unwrap();
+    pair.send(CLIENT, &next_syn);
     pair.run(2 * DELAY);
 
     // The SYN-ACK has left before the server's table took the address.

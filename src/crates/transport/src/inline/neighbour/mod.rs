@@ -67,6 +67,7 @@ pub struct Neighbour {
     /// When programs last sent to the peer, and to which address.
     used: Option<(Mono, IpAddr)>,
     surveyed_at: Option<Mono>,
+    had_silent_address: bool,
     /// When a challenge of the peer last made the failed proofs try again.
     prompted_at: Option<Mono>,
     /// The peer's last report.
@@ -157,6 +158,12 @@ impl Neighbour {
     /// Returns the challenges that are due. Each needs a capture probe too.
     pub fn poll_challenges(&mut self, now: Mono, rng: &mut Rng) -> Vec<Challenge> {
         self.unanswered.retain(|_, sent| now < sent.at + SILENCE_MAX);
+        // The cause may be the peer's, and the sleeping proofs would go on claiming that their addresses are carried.
+        let has_silent_address = self.proofs.values().any(|proof| proof.obstacle(now) == Some(OnWire::Silent));
+        if !std::mem::replace(&mut self.had_silent_address, has_silent_address) && has_silent_address {
+            self.proven(now).for_each(|proof| proof.wake(now));
+        }
+
         let mut due = vec![];
         for (&address, proof) in &mut self.proofs {
             while due.len() < CHALLENGES_MAX

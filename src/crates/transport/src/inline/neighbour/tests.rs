@@ -172,3 +172,12 @@ fn a_near_peer_stays_on_the_wire_unless_one_end_has_a_reason() {
     chosen.neighbour.set_offers(chosen.now, &[REMOTE], Choices { carries_near: true, ..Choices::default() });
     assert_eq!(chosen.run(SECOND, Line::Sound), None);
 }
+
+#[test]
+fn an_idle_address_is_tested_when_a_busy_one_falls_silent() {
+    let mut trial = Trial::new();
+    trial.neighbour.set_offers(trial.now, &[REMOTE, IpAddr::from([203, 0, 113, 11])], Choices::default());
+    trial.run(10 * SECOND, Line::Sound);
+    trial.run(7 * SECOND, Line::Dead);
+    assert!(trial.neighbour.states(trial.now).all(|(_, state)| state == Some(OnWire::Silent)));
+}

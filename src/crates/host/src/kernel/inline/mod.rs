@@ -1,5 +1,7 @@
 //! The table `arctic_inline`, which marks the packets that an inline server takes from the wire (docs/internals/inline.md).
 
+mod offloaded;
+
 use super::{Action, Chain, ChainKind, Elements, Family, Hook, MarkMask, Match, PeerSocket, Rule, Set, Table, sets};
 use crate::inline::{LEASE, WirePlan};
 use arctic_core::wire::{
@@ -9,6 +11,7 @@ use arctic_core::wire::{
 use std::{collections::BTreeSet, time::Duration};
 
 pub const TABLE: &str = "arctic_inline";
+const ARRIVING: &str = "arriving";
 /// Precedes defragmentation, conntrack and the chains of other programs.
 const FIRST: i32 = -500;
 /// Follows all NAT, and all chains in which other programs set marks.
@@ -60,14 +63,17 @@ pub const fn capture_mark(mask: MarkMask) -> u32 {
 }
 
 /// Returns the table for an agent that runs as `user`. It begins with a full lease, because only a living agent writes it.
-pub fn table(plan: &WirePlan, mask: MarkMask, user: u32) -> Table {
+/// `offloading` has the interfaces of the host's flowtables.
+pub fn table(plan: &WirePlan, mask: MarkMask, user: u32, offloading: &BTreeSet<String>) -> Table {
     let draft = Draft { plan, mask, user };
     let lease = Set::new(sets::LIVENESS, Elements::Lease);
-    Table {
+    let mut table = Table {
         name: TABLE,
         sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
         chains: vec![draft.take(), draft.to_peer(), draft.postrouting(), draft.of_peer(), arriving()],
-    }
+    };
+    offloaded::add(&mut table, &draft, offloading);
+    table
 }
 
 fn arriving() -> Chain {
@@ -80,13 +86,7 @@ fn arriving() -> Chain {
         let is_offered = Match::SourceIn(family, names(family).offered);
         Rule::new([is_offered], Action::goto("from_peer"), "examine a packet of an inline server")
     });
-    Chain::base(
-        "arriving",
-        ChainKind::Filter,
-        Hook::Prerouting,
-        FIRST,
-        [misplaced].into_iter().chain(of_peers).collect(),
-    )
+    Chain::base(ARRIVING, ChainKind::Filter, Hook::Prerouting, FIRST, [misplaced].into_iter().chain(of_peers).collect())
 }
 
 fn is_in(family: Family, set: &str, is_reversed: bool) -> [Match; 2] {
@@ -306,18 +306,32 @@ mod tests {
     use crate::kernel::testing::text;
     use arctic_core::model::InlineAddress;
 
-    #[test]
-    fn the_table_of_a_server_with_one_peer() {
+    fn with_one_peer(offloading: &[&str]) -> String {
         let [own, remote] = ["198.51.100.10", "203.0.113.20"].map(|address| address.parse().unwrap());
         let plan = WirePlan {
             own: vec![InlineAddress { offered: own, local: own, interface: "wan0".to_owned() }],
             remote: [remote].into(),
             taken: [(own, remote)].into(),
+            draining: BTreeSet::new(),
             own_ports: [(UDP, 51840)].into(),
             peer_ports: [(TCP, (remote, 8080).into())].into(),
             secret: [0x11; 8],
             has_predecessor: false,
         };
-        insta::assert_snapshot!(text::nft_text(&[table(&plan, MarkMask::default(), 999)]));
+        let offloading = offloading.iter().copied().map(str::to_owned).collect();
+        text::nft_text(&[table(&plan, MarkMask::default(), 999, &offloading)])
+    }
+
+    #[test]
+    fn the_table_of_a_server_with_one_peer() {
+        insta::assert_snapshot!(with_one_peer(&[]));
+    }
+
+    // accepts: 127-1
+    #[test]
+    fn what_a_flowtable_adds_to_the_table() {
+        let (usual, beside_flowtable) = (with_one_peer(&[]), with_one_peer(&["docker0"]));
+        let added = beside_flowtable.lines().filter(|line| !usual.contains(line));
+        insta::assert_snapshot!(Vec::from_iter(added).join("\n"));
     }
 }

@@ -1,0 +1,41 @@
+//! Captures the packets that a flowtable forwards, which miss postrouting.
+//!
+//! They get their mark as they enter one of the flowtable's interfaces. A packet that then takes the usual way loses it again at once.
+
+use super::{ARRIVING, Draft, capture_mark};
+use crate::kernel::{Action, Chain, Elements, Family, Match, Rule, Set, Table};
+use std::{collections::BTreeSet, time::Duration};
+
+const CHAIN: &str = "before_flowtable";
+
+/// The chain stays without rules if there is no flowtable, because the base chains of an earlier one may still lead to it.
+pub(super) fn add(table: &mut Table, draft: &Draft<'_>, offloading: &BTreeSet<String>) {
+    let (mut marking, mut unmarking) = (vec![], vec![]);
+    for family in Family::BOTH.into_iter().filter(|_| !offloading.is_empty()) {
+        let name = if family == Family::V4 { "carried4" } else { "carried6" };
+        let carried = draft.plan.taken.iter().map(|(_, remote)| remote).chain(&draft.plan.draining);
+        let addresses = BTreeSet::from_iter(carried.copied().filter(|address| Family::of(*address) == family));
+        let addresses = addresses.into_iter().collect();
+        table.sets.push(Set::new(name, Elements::Addresses { family, addresses, timeout: Duration::ZERO }));
+
+        let is_carried = Match::DestIn(family, name.to_owned());
+        let has_mark = |value| Match::Mark { value, mask: draft.mask.bits() };
+        marking.push(Rule::new(
+            [is_carried.clone(), has_mark(0), Match::Alive],
+            draft.capture(),
+            "take the packet even if a flowtable forwards it",
+        ));
+        unmarking.push(Rule::new(
+            [is_carried, has_mark(capture_mark(draft.mask))],
+            Action::Mark { value: 0, mask: draft.mask.bits() },
+            "leave a packet that no flowtable has forwarded to postrouting",
+        ));
+    }
+
+    if let Some(arriving) = table.chains.iter_mut().find(|chain| chain.name == ARRIVING) {
+        arriving.rules.splice(..0, unmarking);
+    }
+    table.chains.push(Chain::regular(CHAIN, marking));
+    let enter = Rule::new([], Action::goto(CHAIN), "examine a packet before a flowtable does");
+    table.chains.extend(offloading.iter().map(|interface| Chain::ingress(interface, vec![enter.clone()])));
+}
