@@ -427,7 +427,7 @@ fn a_flush_of_conntrack_opens_no_waiting_connection() {
             Ok(())
         });
         gateway.sh("conntrack --flush").unwrap();
-        assert!(connecting.join().unwrap().is_err());
+        assert_eq!(connecting.join().unwrap().unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     });
 }
 

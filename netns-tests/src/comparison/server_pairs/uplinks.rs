@@ -95,6 +95,7 @@ impl Uplinks {
     pub(crate) fn check(&self, pair: &Pair) -> Result<()> {
         let mut clear = self.take_clear()?;
         if pair.settings.path.reason_for_wire().is_some() {
+            ensure!(!clear.is_empty(), "nothing has taken the wire");
             return Ok(());
         }
         let total = clear.len();

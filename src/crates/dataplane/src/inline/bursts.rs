@@ -50,6 +50,9 @@ const SILENT_AFTER: Duration = Duration::from_millis(1500);
 /// How long after a burst the peer's last packets may arrive.
 const TRUSTED_FOR: Duration = Duration::from_secs(3);
 
+/// How often a task reads its peer's stream before other tasks have their turn.
+const ROUNDS: usize = 4;
+
 /// The stream of the peer's burst.
 pub(super) struct Incoming {
     stream: KcpStream,
@@ -313,13 +316,8 @@ impl Task {
         self.keep_pin(now, connection);
         self.check(now, connection);
 
-        let was_read = connection.wants_stream() && self.read_incoming(cx, now, connection, produced);
-        let wanted_more = connection.wants_stream();
-        if let Err(loss) = connection.poll(now, self.conditions, produced) {
-            let (local, remote) = (self.followed.route.ends.local, self.followed.route.ends.remote);
-            tracing::warn!(%local, %remote, "resetting both ends of a connection with undelivered data, because {loss}");
-        }
-        if connection.wants_stream() && (was_read || !wanted_more) {
+        // A task that wakes itself also wakes another thread, which costs more than a round.
+        if (0..ROUNDS).all(|_| self.run_round(cx, now, connection, produced)) {
             cx.waker().wake_by_ref();
         }
 
@@ -330,6 +328,23 @@ impl Task {
         self.incoming.take_if(|_| !connection.is_feeding());
         self.outgoing.take_if(|_| connection.burst().is_none());
         self.keep_pin(now, connection);
+    }
+
+    /// Reads the peer's stream once, and lets the connection act. Returns whether it may have more to read.
+    fn run_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Mono,
+        connection: &mut Connection,
+        produced: &mut Produced<'_>,
+    ) -> bool {
+        let was_read = connection.wants_stream() && self.read_incoming(cx, now, connection, produced);
+        let wanted_more = connection.wants_stream();
+        if let Err(loss) = connection.poll(now, self.conditions, produced) {
+            let (local, remote) = (self.followed.route.ends.local, self.followed.route.ends.remote);
+            tracing::warn!(%local, %remote, "resetting both ends of a connection with undelivered data, because {loss}");
+        }
+        connection.wants_stream() && (was_read || !wanted_more)
     }
 
     fn start_feeding(&mut self, now: Mono, mut incoming: Box<Incoming>, connection: &mut Connection) {

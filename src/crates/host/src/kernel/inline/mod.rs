@@ -285,7 +285,7 @@ impl Draft<'_> {
             Pin::Busy => vec![note(busy), forget(held)],
             Pin::Held => vec![note(busy), note(held)],
             Pin::Wire => vec![forget(kept), note(wire)],
-            Pin::Kept => vec![note(kept)],
+            Pin::Kept => vec![forget(wire), note(kept)],
         };
         actions.push(Action::Drop);
         Rule::new(

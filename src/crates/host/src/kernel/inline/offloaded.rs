@@ -1,8 +1,9 @@
 //! Captures the packets that a flowtable forwards, which miss postrouting.
 //!
 //! They get their mark as they enter one of the flowtable's interfaces. A packet that then takes the usual way loses it again at once.
+//! The probes of an offloaded flow would miss prerouting, so they are taken there too.
 
-use super::{ARRIVING, Draft, capture_mark};
+use super::{ARRIVING, Draft, capture_mark, names, swallow_probes};
 use crate::kernel::{Action, Chain, Elements, Family, Match, Rule, Set, Table};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,6 +21,13 @@ pub(super) fn add(table: &mut Table, draft: &Draft<'_>, offloading: &BTreeSet<St
 
         let is_carried = Match::DestIn(family, name.to_owned());
         let has_mark = |value| Match::Mark { value, mask: draft.mask.bits() };
+        for interface in draft.interfaces() {
+            let is_of_peer = [Match::EnteredBy(interface.to_owned()), Match::SourceIn(family, names(family).offered)];
+            marking.extend(swallow_probes(family).map(|mut rule| {
+                rule.matches.splice(..0, is_of_peer.clone());
+                rule
+            }));
+        }
         marking.push(Rule::new(
             [is_carried.clone(), has_mark(0), Match::Alive],
             draft.capture(),

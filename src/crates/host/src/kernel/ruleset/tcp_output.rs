@@ -53,7 +53,7 @@ impl Ruleset {
             ),
             // It would miss the chain `answers`. The client's next SYN gives the connection a new entry.
             rule(
-                [Match::Invalid, Match::Answering, Match::TransparentSocket],
+                [Match::Invalid, Match::Answering, self.has_mark(self.mask.own()), Match::TransparentSocket],
                 [Action::Drop],
                 "discard the proxy's SYN-ACK if conntrack has lost its connection",
             ),

@@ -8,7 +8,7 @@ use crate::inline::{
 use arctic_core::{
     model::Mono,
     wire::{
-        inline::{Flow, Verdict},
+        inline::{Flow, Pin, Verdict},
         ip::TCP,
     },
 };
@@ -51,6 +51,10 @@ impl Gate {
         };
         let needs_proof = matches!(kind, Kind::Opening(_) | Kind::Datagram);
         let unseen = if matches!(kind, Kind::Opening(_)) { Way::Wire } else { Way::Session };
+        // The peer has adopted a connection, which the kernel here may still pin to the wire.
+        if matches!(kind, Kind::Segment(flags) if flags & RST == 0) && !self.flows.contains_key(&flow) {
+            self.effects.push(Effect::Pin(flow, Pin::Kept));
+        }
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return !needs_proof };
 
         if !needs_proof {
@@ -59,6 +63,9 @@ impl Gate {
                 Kind::Segment(flags) => entry.tcp.follow(flags, false),
                 Kind::Answering(opening) => entry.tcp.answered = Some(opening),
                 Kind::Opening(_) | Kind::Datagram => {}
+            }
+            if entry.way == Way::Wire && entry.tcp.is_open {
+                Self::keep_on_wire(now, entry, flow, &mut self.effects);
             }
             return true;
         }

@@ -155,9 +155,7 @@ impl Gate {
         entry.tcp.follow(flags, true);
 
         if entry.way == Way::Wire {
-            if entry.tcp.has_finished == [false; 2] {
-                self.effects.extend([Effect::Pin(flow, Pin::Wire), Effect::Tell(flow, Verdict::OnWire)]);
-            }
+            Self::keep_on_wire(now, entry, flow, &mut self.effects);
             return Way::Wire;
         }
         if outlook.standing == Standing::Carried || entry.tcp.is_closed() {
@@ -173,6 +171,14 @@ impl Gate {
             self.send_probe(now, probe_of(captured.packet, captured.header));
         }
         Way::Session
+    }
+
+    /// Tells the kernel and the peer that a connection is on the wire, because one of its segments has reached the gate.
+    pub(super) fn keep_on_wire(now: Mono, entry: &mut Entry, flow: Flow, effects: &mut Vec<Effect>) {
+        if entry.tcp.has_finished == [false; 2] && !is_within(entry.tcp.pinned_at, now, SLOW_TRY_INTERVAL) {
+            entry.tcp.pinned_at = Some(now);
+            effects.extend([Effect::Pin(flow, Pin::Wire), Effect::Tell(flow, Verdict::OnWire)]);
+        }
     }
 
     /// Keeps the segments of a connection until its probe shows whose it is. The peer's kernel would reset another machine's.

@@ -141,6 +141,8 @@ struct Tcp {
     /// Whether the wire has passed a segment in mid-stream, from the peer and to it.
     has_passed: [bool; 2],
     moves_tried: u8,
+    /// When the connection was last pinned to the wire.
+    pinned_at: Option<Mono>,
     /// Whether the wire may have seen a part of the connection, and must therefore learn of its end.
     is_exposed: bool,
 }

@@ -363,3 +363,19 @@ fn the_wire_learns_of_the_end_of_a_connection_only_if_it_has_seen_its_middle() {
         assert_eq!(pair.probes, if is_exposed { 3 } else { 1 });
     }
 }
+
+#[test]
+fn a_connection_that_a_new_process_adopts_takes_one_way_in_both_directions() {
+    for is_remembered in [true, false] {
+        let mut pair = Pair::new([false; 2]);
+        pair.send(SERVER, &segment(SERVER, false, true));
+        pair.run(if is_remembered { SECOND } else { 2 * UNOPENED_MAX });
+
+        pair.passes = [true; 2];
+        pair.send(CLIENT, &segment(CLIENT, false, true));
+        pair.run(SECOND);
+        let ways = [CLIENT, SERVER].map(|from| pair.send(from, &segment(from, false, true)));
+        assert_eq!(ways, [if is_remembered { Way::Wire } else { Way::Session }; 2]);
+        assert_eq!(pair.others.iter().any(|effect| matches!(effect, Effect::Pin(_, Pin::Kept))), !is_remembered);
+    }
+}
