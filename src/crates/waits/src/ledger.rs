@@ -63,6 +63,15 @@ impl Ledger {
         }
     }
 
+    /// Moves the latest `time` of one state to another. What the service's counters already include stays there.
+    pub(crate) fn shift(&mut self, time: Duration, from: Wait, to: Wait) {
+        let earlier = time.saturating_sub(self.current.times.of(from));
+        self.previous.times.shift(earlier, from, to);
+        for times in [&mut self.total.times, &mut self.current.times, &mut self.unsettled] {
+            times.shift(time, from, to);
+        }
+    }
+
     pub(crate) fn count(&mut self, now: Mono, round_trip: Duration, sent: u64, received: u64) {
         if now >= self.round_ends_at {
             self.round_ends_at = now + round_trip;

@@ -143,6 +143,10 @@ pub struct WaitRecorder {
     /// The time that the flow's polls have taken since the last check.
     work: Duration,
     shortage: Option<Shortage>,
+    /// Whether the last check has asked for a shortage. The first answer has no earlier sample to compare with.
+    has_asked: bool,
+    /// The part of the time for the path that no later answer can blame on the processor.
+    judged_path: Duration,
 }
 
 impl WaitRecorder {
@@ -173,6 +177,8 @@ impl WaitRecorder {
             bytes_at_check: 0,
             work: Duration::ZERO,
             shortage: None,
+            has_asked: false,
+            judged_path: Duration::ZERO,
         }
     }
 
@@ -231,18 +237,34 @@ impl WaitRecorder {
 
         let work = take(&mut self.work) + check.session_work.saturating_sub(self.check.session_work);
         let is_saturated = work >= (now - self.checked_at).mul_f64(SATURATED_SHARE);
-        self.shortage = if self.bytes() - self.bytes_at_check >= BULK_BYTES {
+        let is_bulk = self.bytes() - self.bytes_at_check >= BULK_BYTES;
+        self.shortage = if is_bulk {
             shortage().or(is_saturated.then_some(Shortage::Busy))
         } else if self.stall().is_some() {
             shortage().filter(|shortage| *shortage == Shortage::Starved)
         } else {
             None
         };
+        self.judge_path(is_bulk || self.stall().is_some());
 
         self.check = check;
         self.checked_at = now;
         self.bytes_at_check = self.bytes();
         self.ledger.settle()
+    }
+
+    /// Starvation is known only afterwards, so it takes back the time that has meanwhile been counted for the path.
+    fn judge_path(&mut self, asks: bool) {
+        if self.shortage == Some(Shortage::Starved) {
+            let unjudged = self.ledger.total.times.of(Wait::Path).saturating_sub(self.judged_path);
+            self.ledger.shift(unjudged, Wait::Path, Wait::Processor);
+        }
+
+        let is_first_answer = asks && !self.has_asked;
+        if !is_first_answer {
+            self.judged_path = self.ledger.total.times.of(Wait::Path);
+        }
+        self.has_asked = asks;
     }
 
     /// Records the end of the flow, and returns the times that no check has returned.

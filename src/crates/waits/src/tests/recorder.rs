@@ -65,7 +65,21 @@ fn a_starved_agent_waits_for_the_processor_however_little_it_moves() {
         flow.poll(0, 5000, 0, Some(Stall::Carrier));
         flow.check(1000, check());
     }
-    assert_eq!(flow.total_ms([Wait::Path, Wait::Processor]), [1000, 9000]);
+    assert_eq!(flow.total_ms([Wait::Path, Wait::Processor]), [0, 10_000]);
+}
+
+// accepts: 128-1
+#[test]
+fn starvation_takes_back_the_seconds_that_its_measurement_covers_and_no_earlier_ones() {
+    for (seconds_before, expected) in [(1, [0, 4000]), (4, [4000, 3000])] {
+        let mut flow = Flow::at(End::Server);
+        for second in 0..seconds_before + 3 {
+            flow.shortage = (second >= seconds_before).then_some(Shortage::Starved);
+            flow.poll(0, 5000, 0, Some(Stall::Carrier));
+            flow.check(1000, check());
+        }
+        assert_eq!(flow.total_ms([Wait::Path, Wait::Processor]), expected);
+    }
 }
 
 #[test]
