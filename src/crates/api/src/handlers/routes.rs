@@ -204,11 +204,12 @@ fn just_deleted() -> Refused {
     not_found("the service was just deleted")
 }
 
-fn already_there(same: &Route) -> Refused {
+fn already_there(service: &str, same: &Route) -> Refused {
     let any = |net: Option<IpNet>| net.map_or("any".to_owned(), |n| n.to_string());
     let (source, dest) = (any(same.source_cidr), any(same.dest_cidr));
     let text = format!("route {} from {source} to {dest} already exists in this service", same.id);
-    Refused::new(Code::AlreadyExists, text)
+    let hint = format!("change that route with `arctic routes update --service {service} --route {}`", same.id);
+    Refused::new(Code::AlreadyExists, text).with_hint(hint)
 }
 
 /// Appends the requested routes to the service `body`. After an error, the caller must discard `body`, so that either
@@ -222,7 +223,7 @@ fn append(
     let mut ids = Vec::with_capacity(requests.len());
     for request in requests {
         if let Some(same) = body.routes.iter().find(|r| request.is_of(r)) {
-            return Err(already_there(same));
+            return Err(already_there(&body.name, same));
         }
         if body.routes.len() >= ROUTES_PER_SERVICE_MAX {
             return Err(invalid(format!(
@@ -299,7 +300,7 @@ fn change(
 ) -> Result<bool, Refused> {
     let id = body.routes[at].id;
     if let Some(same) = body.routes.iter().find(|r| r.id != id && request.is_of(r)) {
-        return Err(already_there(same));
+        return Err(already_there(&body.name, same));
     }
     let route = &mut body.routes[at];
     if request.is_of(route) && request.priority == route.priority {

@@ -226,7 +226,7 @@ pub fn remove_all() -> Result<(), KernelError> {
     device::remove_parked(&kernel.rtnl)
 }
 
-/// Tries a filter on a temporary device, and returns a finding if the kernel cannot make this host an inline server.
+/// Tries a filter on a temporary device and a rule that logs, and returns a finding if the kernel cannot make this host an inline server.
 pub fn check_support() -> Option<Finding> {
     let attempt = || {
         let kernel = Installed::open(MarkMask::default()).map_err(|e| failed("opening netlink sockets", &e))?;
@@ -235,7 +235,19 @@ pub fn check_support() -> Option<Finding> {
         let place = |direction| Place { link: device.index, direction };
         let selection = Selection::Marked(kernel.mask);
         let filter = Filter { from: place(Direction::Egress), selection, to: place(Direction::Ingress) };
-        filter.install(&kernel.traffic_control).map_err(Fault::Filter)
+        filter.install(&kernel.traffic_control).map_err(Fault::Filter)?;
+        Ok::<_, Fault>(nft::delivery_support(&kernel.netfilter)?.can_log)
     };
-    attempt().err().map(|fault| fault.finding("", "`arctic up --inline` cannot work on this host"))
+
+    let effect = "`arctic up --inline` cannot work on this host";
+    match attempt() {
+        Ok(true) => None,
+        // The peers' probes reach the agent by a rule that logs them.
+        Ok(false) => Some(Finding::new(
+            WIRE_CHECK,
+            format!("{effect}: the kernel lacks the module nft_log or nfnetlink_log"),
+            "Check whether `modprobe -a nft_log nfnetlink_log` succeeds. If not, install the modules or a kernel that has them.",
+        )),
+        Err(fault) => Some(fault.finding("", effect)),
+    }
 }

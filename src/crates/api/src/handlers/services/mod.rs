@@ -314,7 +314,8 @@ pub(super) fn check_is_manual(service: &Service) -> Result<(), Refused> {
     if service.body.automatic {
         let text = format!("service {} is automatic, so it follows the networks that peers offer", service.body.name);
         return Err(Refused::new(Code::Conflict, text)
-            .with_hint("add a route of your own, which takes precedence, or change the offers and their options with `arctic sites`"));
+            .with_hint("set the options of all automatic services on their source peer, as in `arctic sites update --bandwidth-limit RATE`, \
+             or add a route of your own, which takes precedence"));
     }
     Ok(())
 }
