@@ -862,7 +862,7 @@ def check_inline_pause(browser, world, credential, shots):
             ("services", "tr:has-text('auto-london-to-tokyo')", re.compile("in clear.*tokyo is paused")),
             ("overview", ".facts", "Services0 of 2"),
             (explain_inline("london", "tokyo"), "section", re.compile("travels in clear.*tokyo is paused")),
-            (f"sites?peer={world.peer_id('tokyo')}", "main", re.compile("in clear.*tokyo has paused it.*on tokyo")),
+            (f"sites?peer={world.peer_id('tokyo')}", "main", re.compile("in clear.*tokyo is paused.*on tokyo")),
             ("events", "main", f"T{between[1:]} travels in clear, because tokyo is paused."),
         ):
             visitor.open(name)

@@ -62,6 +62,7 @@
 //! | How does `routes add` check the firewalls? | `api/src/handlers/route_check.rs` asks both peers, and `node/src/diagnostics/probe/new_route` reads and probes. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |
 //! | How does an inline server take packets from the wire? | `inline` of `arctic-dataplane` decides, and `wire` of `arctic-linux` redirects them. docs/internals/inline.md explains both. |
+//! | Who says whether an inline server's traffic is carried? | `inline_report` in `node/src/cluster/sites/inline`, for every command, the events, the metrics and the dashboard. |
 //! | When is a TCP segment acknowledged early? | `inline/early_acks` of `arctic-transport` decides, and `inline/bursts.rs` of `arctic-dataplane` drives it. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/src/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |

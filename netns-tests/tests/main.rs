@@ -51,6 +51,7 @@ mod history;
 mod https;
 mod images;
 mod inline;
+mod inline_answer;
 mod inline_wire;
 mod installed_rules;
 mod iptun;

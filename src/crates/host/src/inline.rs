@@ -90,6 +90,17 @@ pub enum Ending {
     Stop,
 }
 
+/// What the gate of an inline server has done with a flow that began on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gated {
+    /// None of its packets has reached the agent.
+    Unseen,
+    /// The peer has yet to say whether its probe has arrived.
+    Testing,
+    Carried,
+    OnWire,
+}
+
 /// What the data plane of an inline server is doing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InlineStatus {

@@ -44,7 +44,8 @@ pub use apply::{applied::overridden, confirm::confirming_peers};
 pub use apply::{boot::install_stored_guards, kernel::clear_kernel_state};
 pub(crate) use cluster::gossip::SyncOutcome;
 pub use cluster::sites::{
-    RuleContext, consent_warnings, first_policy_warning, hiding_warnings, inline_addresses_for, publish_policy,
+    InlinePacket, InlineReport, InlineTraffic, RuleContext, consent_warnings, first_policy_warning, hiding_warnings,
+    inline_addresses_for, publish_policy,
 };
 pub use cluster::{
     invite::Invited,

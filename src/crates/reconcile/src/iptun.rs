@@ -25,7 +25,9 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
         TunnelState::Off => {}
         TunnelState::Ready { device, index, silent, over_tcp } => {
             compiled.tunnel = Some(Tunnel { device: device.clone(), index: *index });
-            for (id, service) in &compiled.forwarding.services {
+            // Without UDP, inline traffic takes the wire and not TCP.
+            let inline = &compiled.forwarding.inline.services;
+            for (id, service) in compiled.forwarding.services.iter().filter(|(id, _)| !inline.contains(id)) {
                 let at = [service.source, service.target].iter().find_map(|end| silent.get_key_value(end));
                 let message = |(peer, at)| match over_tcp.contains(peer) {
                     true => format!("no response from {at}/udp, so datagrams go over TCP, which is slower"),

@@ -1,5 +1,6 @@
 //! The results of `doctor`, `ping`, `routes explain` and `test`.
 
+use super::InlineTraffic;
 use crate::formats::*;
 use arctic_core::{
     model::{self, RouteId, Verdict},
@@ -94,6 +95,10 @@ pub struct Explanation {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub policy_refusal: Option<String>,
+    /// State of the traffic, if the packet travels between this host and another inline server
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "InlineTraffic")]
+    pub inline: Option<InlineTraffic>,
 }
 
 /// A candidate route that `routes explain` evaluated for the packet.
@@ -156,7 +161,14 @@ pub struct ConnectionTest {
     pub fix: Option<String>,
     /// Parts of the way that could not be tested, and why
     pub warnings: Vec<String>,
+    /// State of the traffic, if the test leads to another inline server
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "InlineTraffic")]
+    pub inline: Option<InlineTraffic>,
 }
+
+/// The `reason` of a test between inline servers whose packets a firewall on the wire has stopped.
+pub const PROVIDER_FIREWALL: &str = "provider_firewall";
 
 fn candidate_reasons() -> Vec<&'static str> {
     [&["WINS", "LESS_PREFERRED"][..], &Mismatch::ALL.map(Mismatch::label), &["EXCLUDED", "NOT_CARRIED", "INACTIVE"]]

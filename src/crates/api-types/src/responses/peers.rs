@@ -1,5 +1,6 @@
 //! The response types for peers, invitations and admission.
 
+use super::InlineTraffic;
 use crate::formats::*;
 use arctic_core::{
     model::{ApiAccess, PeerStatus},
@@ -118,6 +119,10 @@ pub struct Peer {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub pacing_bps: Option<u64>,
+    /// State of the traffic with the peer, which is carried if that of any address is; absent unless this host is inline
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "InlineTraffic")]
+    pub inline: Option<InlineTraffic>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]

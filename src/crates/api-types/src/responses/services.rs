@@ -1,5 +1,6 @@
 //! The response types for services, routes and flows, and the extra fields of a response to an API write request.
 
+use super::InlineTraffic;
 use crate::formats::*;
 use arctic_core::model::{FlowCarrier, FlowState, RouteId, ServiceState, TrafficClass};
 use schemars::JsonSchema;
@@ -112,6 +113,10 @@ pub struct Service {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     pub fail_open: Option<bool>,
+    /// State of the traffic between two inline servers; absent unless this agent is one of them
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "InlineTraffic")]
+    pub inline: Option<InlineTraffic>,
     // Only a route has this key, but the published schema of a service lists it.
     /// Whether a route leaves its traffic to plain routing; absent if not
     #[serde(skip_serializing_if = "Option::is_none")]

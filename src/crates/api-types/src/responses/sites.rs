@@ -1,6 +1,7 @@
 //! The response types for the networks that peers offer, and for the policy of a host.
 
 use crate::formats::*;
+use arctic_core::model::InlineState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,33 @@ pub struct Offer {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub manual_service: Option<String>,
+    /// State of the traffic with this address of another server; absent unless the connected agent is inline
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "InlineTraffic")]
+    pub inline: Option<InlineTraffic>,
+}
+
+/// Whether Arctic carries the traffic with another inline server. Unless it does, that traffic takes the wire in clear.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
+pub struct InlineTraffic {
+    /// carried, starting, bypassed (the wire is the better way, or the operator has chosen it), paused or failed
+    #[schemars(with = "Word<InlineState>")]
+    pub state: String,
+    /// Time when this state began, or when the agent last started or reloaded
+    #[schemars(with = "Time")]
+    pub since: String,
+    /// Reason why the traffic is not carried
+    pub reason: Option<String>,
+    /// Command to run on the agent's host, or a sentence that says what to do
+    pub fix: Option<String>,
+}
+
+impl InlineTraffic {
+    pub fn is(&self, state: InlineState) -> bool {
+        self.state == state.text()
+    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]

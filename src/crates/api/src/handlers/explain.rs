@@ -10,17 +10,21 @@ use arctic_api_types::{
     responses,
 };
 use arctic_core::{
-    model::{CollectMap, PeerId, Refused, Service, ServiceBody, ServiceId},
+    model::{CollectMap, InlineState, PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::{CompiledRoute, Fallback},
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Arriving, Cause, HostFacts};
-use arctic_node::decisions::{Crossing, Policies};
+use arctic_node::{
+    InlinePacket,
+    decisions::{Crossing, Policies},
+};
 use arctic_reconcile::{
     Status,
     explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain},
+    is_between_servers,
 };
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
 
 /// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;
@@ -28,7 +32,7 @@ const EXCLUDED: &str = "EXCLUDED";
 
 pub(crate) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
-    let Explained { mut response, winner } = explanation(&r, &flow).await?;
+    let Explained { mut response, winner, .. } = explanation(&r, &flow).await?;
     let policies = Policies::read(r.node())?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let crossing = crossing(&r, &policies, &flow, winner.map(|route| route.target), &host)?;
@@ -63,19 +67,44 @@ fn crossing(
     Ok(target.map(|target| Crossing { from, target, client: flow.source, to: flow.destination() }))
 }
 
-/// Explains why no route is needed for an address that another inline server offers.
-fn explain_inline(r: &Request, own: PeerId, dest: IpAddr) -> Result<Option<String>, Refused> {
-    let offers = r.node().store().read(|v| v.inline_offers(own))?;
-    let is_offered = offers.peers.values().flat_map(|peer| &peer.addresses).any(|(address, _)| *address == dest);
-    Ok((offers.own.is_some() && is_offered).then(|| {
-        format!("{dest} is an inline server, which needs no route; `arctic sites list` shows whether Arctic carries its traffic")
-    }))
+/// Makes a response describe a packet between inline servers, which needs no route.
+fn describe_inline(r: &Request, packet: &InlinePacket, response: &mut responses::Explanation) -> Result<(), Refused> {
+    let own = r.identity()?.peer_id;
+    let target = if packet.is_leaving { packet.peer } else { own };
+    let store = r.node().store();
+    response.inline = Some(packet.traffic.to_response());
+
+    if let Some(cause) = &packet.traffic.cause {
+        let is_intended = packet.traffic.state() == InlineState::Bypassed;
+        response.result = if is_intended { "excluded" } else { "not_captured" }.to_owned();
+        response.message = format!("the traffic takes the wire in clear, because {}", cause.reason);
+        return Ok(());
+    }
+
+    response.result = "captured".to_owned();
+    response.message = match packet.local {
+        Some(_) => "both ends are inline servers, so the traffic needs no route",
+        None => {
+            "the destination is an inline server, so the traffic is carried if NAT gives it an address of this host"
+        }
+    }
+    .to_owned();
+    response.fallback = Some("the traffic takes the wire in clear".to_owned());
+    response.target_peer_id = Some(target.to_string());
+    response.target_peer_name = store.read(|v| v.peer(target))?.map(|row| row.display_name());
+
+    let Some(id) = packet.service else { return Ok(()) };
+    response.service_id = Some(id.to_string());
+    response.service_name = store.read(|v| v.service(id))?.map(|service| service.body.name);
+    Ok(())
 }
 
 pub(super) struct Explained {
     pub response: responses::Explanation,
     /// The route that matches the packet first.
     pub winner: Option<CompiledRoute>,
+    /// What becomes of a packet between inline servers that no route takes.
+    pub inline: Option<InlinePacket>,
 }
 
 /// Explains what this agent would do with a packet, and why. It leaves `policy_decisions` empty.
@@ -84,6 +113,11 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     let (services, peers) =
         r.node().store().read::<_, Refused>(|v| Ok((v.capturing_services()?, v.trusted_peers()?)))?;
     let mut services: Vec<Service> = services.iter().filter(|s| s.body.source_peer_id == own_id).cloned().collect();
+    let forwarding = r.node().engines().forwarding.borrow().clone();
+    for service in &mut services {
+        let body = service.body.clone();
+        service.body.routes.retain(|route| !is_between_servers(&forwarding.inline, own_id, &body, route));
+    }
     let status = r.node().reconcile_status();
     for service in services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
         let used = service.body.targets().find(|target| status.targets.get(&service.id) == Some(target));
@@ -106,11 +140,6 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     };
     let lines = r.node().env().kernel.read_outer_packets().await.map_err(Refused::internal)?;
     explanation.exempt_outer_packet(&lines, flow, packet.is_own);
-    if explanation.winner().is_none()
-        && let Some(text) = explain_inline(r, own_id, flow.dest)?
-    {
-        explanation.outcome = CaptureVerdict::NotCaptured(text);
-    }
     if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
         && best.route.source.is_none()
         && let Some(uplink) = status.ruleset.public_uplinks.iter().find(|uplink| uplink.excludes(&packet))
@@ -128,7 +157,9 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         Some(candidate) => super::fallbacks::of_packet(r, &candidate.route, flow.dest).await?,
         None => None,
     };
-    if let (CaptureVerdict::NotCaptured(_), Some(Fallback::Held(_))) = (&explanation.outcome, &fallback) {
+    let is_held =
+        matches!((&explanation.outcome, &fallback), (CaptureVerdict::NotCaptured(_), Some(Fallback::Held(_))));
+    if is_held {
         let why = "the traffic is held, because its route cannot carry it at the moment";
         explanation.outcome = CaptureVerdict::NotCaptured(why.to_owned());
     }
@@ -187,7 +218,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         CaptureVerdict::NotCaptured(why) => ("not_captured", why.clone(), None, None),
     };
     let limit = winner.map(|(_, s)| s.body.limit_towards(target.is_none_or(|t| t.qos_enabled)));
-    let response = responses::Explanation {
+    let mut response = responses::Explanation {
         result: result.to_string(),
         message,
         fallback: text(fallback),
@@ -204,8 +235,18 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         policy_refusal,
         candidates_total,
         policy_decisions: vec![],
+        inline: None,
     };
-    Ok(Explained { response, winner: winner.map(|(route, _)| route.clone()) })
+
+    // A route that holds its traffic keeps it from the wire, and so from an inline server.
+    let mut inline = None;
+    if winner.is_none() && !is_held {
+        inline = r.node().cluster().sites.inline_packet(&forwarding.inline, flow)?;
+    }
+    if let Some(packet) = &inline {
+        describe_inline(r, packet, &mut response)?;
+    }
+    Ok(Explained { response, winner: winner.map(|(route, _)| route.clone()), inline })
 }
 
 /// Explains a TCP segment, if its route carries it as a packet.

@@ -21,6 +21,7 @@ use arctic_core::{
     routing::{Offer, is_default_route, overlap},
     wire::record::{SiteBody, SiteRecord},
 };
+use arctic_reconcile::is_between_servers;
 use arctic_store::{PeerRow, StoreError, View};
 use ipnet::IpNet;
 
@@ -41,19 +42,22 @@ pub(crate) async fn list(r: Request) -> ApiResult {
         peer_name: seen.peer_name,
         status: seen.status.text().to_owned(),
         reason: seen.reason,
+        inline: seen.inline.map(|traffic| traffic.to_response()),
     });
     annotate_sites(&r, &mut sites)?;
     ApiAnswer::ok(&SiteList { sites, offers: offers.collect() })
 }
 
 /// Returns the networks that this host's manual routes lead into Arctic, each with the name of its service. A default route
-/// is left out, because it says nothing about any one offer.
+/// is left out, because it says nothing about any one offer. So is a route between inline servers, which captures nothing.
 fn manual_routes(r: &Request) -> Result<Vec<(IpNet, String)>, Refused> {
     let own = r.identity()?.peer_id;
     let services = r.node().store().read(|v| v.capturing_services())?;
+    let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
     let manual = services.iter().filter(|service| service.body.source_peer_id == own && !service.body.automatic);
     let routes = manual.flat_map(|service| {
-        let networks = service.body.routes.iter().filter_map(|route| route.dest_cidr);
+        let routes = service.body.routes.iter().filter(|route| !is_between_servers(&inline, own, &service.body, route));
+        let networks = routes.filter_map(|route| route.dest_cidr);
         networks.filter(|network| !is_default_route(*network)).map(|network| (network, service.body.name.clone()))
     });
     Ok(routes.collect())

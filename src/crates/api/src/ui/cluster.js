@@ -1,7 +1,7 @@
 // The dashboard's snapshot of the cluster. It is refreshed every few seconds and after each event.
 
 import { backupOf } from "./health.js";
-import { carriage, isInline } from "./inline.js";
+import { isInline } from "./inline.js";
 import { call, grants, now } from "./session.js";
 
 const REFRESH_INTERVAL_MS = 3_000;
@@ -128,7 +128,6 @@ export class Cluster {
                 call("v1/cluster/hosts"),
                 grants("services.read") ? call("v1/services") : { services: [] },
             ]);
-            const sites = services.some(isInline) ? await call("v1/sites") : null;
             this.#latency = Date.now() - began;
             this.refreshedAt = Date.now();
             this.#hasSlept = false;
@@ -136,7 +135,7 @@ export class Cluster {
             this.#samplePaths();
             this.#markMoves();
             this.changed();
-            await this.#pollPeers(services, sites);
+            await this.#pollPeers(services);
         } catch (e) {
             this.failure = e;
         }
@@ -144,7 +143,7 @@ export class Cluster {
     }
 
     /** Polls the healthy peers to check that they respond, and to get what only they know: their paths and their services' state. */
-    async #pollPeers(services, sites) {
+    async #pollPeers(services) {
         const others = this.peers.filter((peer) => !peer.is_local).slice(0, POLLED_PEERS_MAX);
         const polled = others.filter((peer) => peer.status === "healthy" && !this.isMetered(peer.id));
         for (const id of [...this.unresponsive.keys(), ...this.views.keys()]) {
@@ -154,33 +153,28 @@ export class Cluster {
             }
         }
         const known = new Map();
-        const siteLists = new Map([[this.own?.id, sites]]);
         const waiting = [...polled];
         const worker = async () => {
             for (let peer = waiting.shift(); peer; peer = waiting.shift()) {
                 const owned = services.filter((service) => service.source_peer_id === peer.id);
-                const reported = await this.#pollPeer(peer.id, owned);
-                for (const service of reported.services ?? []) known.set(service.id, service);
-                siteLists.set(peer.id, reported.sites);
+                for (const service of await this.#pollPeer(peer.id, owned)) known.set(service.id, service);
             }
         };
         await Promise.all(Array.from({ length: CONCURRENT_POLLS }, worker));
-        this.services = services.map((service) => merged(service, known.get(service.id), siteLists, this));
+        this.services = services.map((service) => merged(service, known.get(service.id), this));
         this.hasServices = grants("services.read");
         this.#sample();
     }
 
-    /** Returns the `services` and the `sites` of a peer, as far as they are needed for the services that it has `owned`. */
+    /** Returns a peer's own view of the services that it has `owned`. */
     async #pollPeer(id, owned) {
         const options = { peer: id, timeoutMs: PEER_TIMEOUT_MS };
         const began = now();
         try {
             this.views.set(id, (await call("v1/peers", options)).peers);
             this.unresponsive.delete(id);
-            if (owned.length === 0) return {};
-            const { services } = await call(`v1/services?source_peer_id=${id}`, options);
-            const needsSites = owned.some((service) => isInline(service) && service.target_peer_id !== this.own?.id);
-            return { services, sites: needsSites ? await call("v1/sites", options) : null };
+            if (owned.length === 0) return [];
+            return (await call(`v1/services?source_peer_id=${id}`, options)).services;
         } catch (e) {
             this.views.delete(id);
             // An error response shows that the peer is alive, except PEER_UNREACHABLE, which comes from this agent.
@@ -188,7 +182,7 @@ export class Cluster {
                 if (!this.unresponsive.has(id)) this.unresponsive.set(id, began);
                 this.changed();
             }
-            return {};
+            return [];
         }
     }
 
@@ -241,19 +235,17 @@ export class Cluster {
 const appended = (samples, newest) => [...samples.slice(1 - SAMPLES_MAX), newest];
 
 /**
- * Says whether an inline service carries traffic, and which `host` says so. This agent's word counts if it is one of the two
- * servers. `isCarried` is null if neither server could be asked.
+ * Returns the state of the traffic between a service's inline servers, and which `host` says so. This agent's word counts if it is
+ * one of the two. The state is unknown if neither has told it.
  */
-function inlineState({ source_peer_id: source, target_peer_id: target }, siteLists, cluster) {
-    const ends = target === cluster.own?.id ? [target, source] : [source, target];
-    const witness = ends.find((id) => siteLists.get(id));
-    if (!witness) return { isCarried: null };
-    const other = witness === source ? target : source;
-    return { ...carriage(siteLists.get(witness), other), host: cluster.peerName(witness) };
+function inlineTraffic(service, atSource, cluster) {
+    if (service.inline) return { ...service.inline, host: cluster.own?.name };
+    if (atSource?.inline) return { ...atSource.inline, host: service.source_peer_name };
+    return isInline(service) ? { state: "unknown" } : null;
 }
 
 /** Merges this agent's view of a service with the view of the service's source peer, which takes precedence. */
-function merged(service, atSource, siteLists, cluster) {
+function merged(service, atSource, cluster) {
     const own = service.conditions.map((condition) => ({ ...condition, peer: cluster.own?.name }));
     const source = (atSource?.conditions ?? []).map((condition) => ({ ...condition, peer: service.source_peer_name }));
     return {
@@ -262,7 +254,7 @@ function merged(service, atSource, siteLists, cluster) {
         paused: atSource?.paused ?? service.paused,
         current_target_peer_id: atSource?.current_target_peer_id ?? service.current_target_peer_id,
         traffic: atSource?.traffic ?? service.traffic ?? null,
-        inline: isInline(service) ? inlineState(service, siteLists, cluster) : null,
+        inline: inlineTraffic(service, atSource, cluster),
         conditions: [...source, ...own],
         isSourceDown: cluster.isDown(service.source_peer_id),
         areTargetsDown: [service.target_peer_id, ...(service.fallback_peer_ids ?? [])].every((id) => cluster.isDown(id)),

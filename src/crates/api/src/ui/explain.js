@@ -2,8 +2,7 @@
 
 import { h } from "./dom.js";
 import { aboutHost, asSentence, rate } from "./format.js";
-import { carriage, inlineServerAt } from "./inline.js";
-import { field, offerReason, peerHead, placeholder, quiet, shownHost, state, table, unbroken, verdict } from "./parts.js";
+import { field, inlineDetails, peerHead, placeholder, quiet, shownHost, state, table, unbroken, verdict } from "./parts.js";
 import { call } from "./session.js";
 
 const PROTOCOLS = ["tcp", "udp", "icmp", "icmpv6"];
@@ -11,6 +10,7 @@ const RESULTS = {
     captured: ["ok", "Arctic carries this packet."],
     excluded: ["warn", "Arctic excludes this packet."],
     direct: ["none", "This packet goes direct, outside Arctic."],
+    in_clear: ["warn", "This packet travels in clear, outside Arctic."],
     not_captured: ["none", "Arctic does not carry this packet."],
 };
 const CANDIDATES_SHOWN = 100;
@@ -38,45 +38,24 @@ function withLabels(error) {
 
 const serviceLink = (id, name) => h("a", { href: `#/services/${encodeURIComponent(id)}` }, name);
 
-/** Explains a packet that no route captures, if the shown host is an inline server and the packet's other end is one too. */
-function inlineExplanation(packet, list, page) {
-    const { cluster, query } = page;
-    const [own, host] = [query.get("peer") ?? cluster.own?.id, shownHost(page)];
-    const [from, to] = [packet.src, packet.dst].map((address) => inlineServerAt(list, address));
-    const other = to?.site.peer_id === own ? from : to;
-    const isInlineHost = list.sites.some((site) => site.peer_id === own && site.inline);
-    if (!isInlineHost || !other || other.site.peer_id === own) return null;
+function resultOf({ inline, message, result }) {
+    if (inline?.reason) return inline.state === "bypassed" ? "direct" : "in_clear";
+    return message.includes("the traffic goes direct") ? "direct" : result;
+}
 
-    const result = (level, text, ...more) =>
-        h("section", { "aria-live": "polite" }, verdict(level, text, null), h("p", null, more));
-    if (other === to && from && from.site.peer_id !== own) {
-        const there = `#/explain?${new URLSearchParams({ ...packet, peer: from.site.peer_id })}`;
-        const text = `This packet does not pass ${host}.`;
-        return result("none", text, h("a", { href: there }, `Explain it on ${from.site.peer_name}`));
-    }
-    const { isCarried, reason } = carriage(list, other.site.peer_id, other.network);
-    if (!isCarried) return result("warn", "This packet travels in clear, outside Arctic.", offerReason(reason, host));
-
-    const [source, target] = [from?.site.peer_id ?? own, to.site.peer_id];
-    const service = cluster.services.find((s) => s.inline && s.source_peer_id === source && s.target_peer_id === target);
-    return result(
-        "ok",
-        from ? RESULTS.captured[1] : `Arctic carries this packet if it leaves ${host} with an address of ${host}.`,
-        `It needs no route, because ${host} and ${other.site.peer_name} are inline servers.`,
-        service && [" The service ", serviceLink(service.id, service.name), ` sends it to ${to.site.peer_name}.`],
-        " Only the packets of the agents' own ports stay on the wire.",
-        !from && " NAT gives such an address to the packets of a container.",
-    );
+/** Says by what a service carries a packet. Between inline servers, that is decided for each connection. */
+function carrierOf({ inline, plane, transport }) {
+    if (inline) return "inline";
+    return plane === "iptun" ? "through the IP tunnel" : `over the ${transport} transport`;
 }
 
 function explanation(found, host) {
-    const result = found.message.includes("the traffic goes direct") ? "direct" : found.result;
-    const [level, text] = RESULTS[result] ?? ["none", found.result];
+    const [level, text] = RESULTS[resultOf(found)] ?? ["none", found.result];
     const service = found.service_name && [
         " The service ",
         serviceLink(found.service_id, found.service_name),
         ` sends it to ${found.target_peer_name ?? "a removed peer"} `,
-        found.plane === "iptun" ? "through the IP tunnel" : `over the ${found.transport} transport`,
+        carrierOf(found),
         found.limit_mbps ? `, at up to ${rate(found.limit_mbps * 1e6)}` : "",
         ".",
     ];
@@ -84,7 +63,8 @@ function explanation(found, host) {
         "section",
         { "aria-live": "polite" },
         verdict(level, text, null),
-        h("p", null, aboutHost(asSentence(found.message), host), service),
+        !found.inline?.reason && h("p", null, aboutHost(asSentence(found.message), host), service),
+        found.inline && h("div", null, inlineDetails(found.inline, host)),
         found.candidates.length > 0 &&
             table(
                 "Routes, in the order in which they are evaluated",
@@ -125,8 +105,7 @@ export default {
         const packet = packetOf(query);
         if (!packet) return null;
         const peer = query.get("peer");
-        const found = await call("v1/routes/explain", { json: packet, peer }).catch((e) => Promise.reject(withLabels(e)));
-        return { found, sites: found.result === "captured" ? null : await call("v1/sites", { peer }) };
+        return call("v1/routes/explain", { json: packet, peer }).catch((e) => Promise.reject(withLabels(e)));
     },
     view(page) {
         const { query, go, loaded } = page;
@@ -138,7 +117,7 @@ export default {
             event.preventDefault();
             go(Object.fromEntries(new FormData(event.target)));
         };
-        const { found, sites } = loaded.value ?? {};
+        const found = loaded.value;
         const part = (name, props) =>
             field(LABELS[name], { name, value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false", ...props });
         return [
@@ -167,7 +146,7 @@ export default {
                 h("button", null, "Explain"),
             ),
             (packet || loaded.error) && placeholder(loaded),
-            found && ((sites && inlineExplanation(packet, sites, page)) || explanation(found, shownHost(page))),
+            found && explanation(found, shownHost(page)),
         ];
     },
 };

@@ -1,6 +1,7 @@
 // Collects the cluster's issues, and summarizes its health in one sentence.
 
 import { aboutHost, clock, count, date, duration, names } from "./format.js";
+import { isInterrupted } from "./inline.js";
 
 export const RENEW = "arctic license update --license-file license.json --all";
 const RENEW_SELF_ISSUED = "arctic license create --renew --out - | arctic license update --license-file - --all";
@@ -17,15 +18,16 @@ const stoppage = (service) =>
 
 /**
  * Returns whether a service can carry traffic. As in `arctic status`, it needs its source and one of its targets. An inline
- * service must also be known to be carried.
- * @param {{state: string, isSourceDown: boolean, areTargetsDown: boolean, inline: ?{isCarried: ?boolean}}} service
+ * service must also be known to work, although its servers may prefer the wire.
+ * @param {{state: string, isSourceDown: boolean, areTargetsDown: boolean, inline: ?{state: string}}} service
  */
 export const isActive = (service) =>
     service.state === "active" &&
     !stoppage(service) &&
     !service.isSourceDown &&
     !service.areTargetsDown &&
-    (!service.inline || service.inline.isCarried === true);
+    !isInterrupted(service.inline) &&
+    service.inline?.state !== "unknown";
 
 /** Returns the name of the host on which a problem of `host` is fixed, or null if the host's silence is the problem. */
 export const placeOfFix = (host, problem) => (!host.reachable && problem.id === "path.api" ? null : host.name);
@@ -146,7 +148,7 @@ export function headline(cluster, found = issues(cluster)) {
     const members = peers.filter((peer) => peer.is_local || peer.status === "healthy").length;
     const paused = services.filter((service) => service.paused).map((service) => service.name);
     const running = services.filter(isActive).length;
-    const inClear = services.filter((one) => !one.paused && one.inline?.isCarried === false).map(({ name }) => name);
+    const inClear = services.filter((one) => !one.paused && isInterrupted(one.inline)).map(({ name }) => name);
     const say = (all, what) => (all.length ? ` ${names(all)} ${all.length === 1 ? "is" : "are"} ${what}.` : "");
     const idle = say(paused, "paused") + say(inClear, "not carrying traffic");
     const subject = [

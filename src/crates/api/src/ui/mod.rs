@@ -7,7 +7,7 @@
 //! | `session` | Keeps the access token and sends API requests. |
 //! | `live`, `cluster` | Follow the agent's events, and keep a snapshot of the cluster. |
 //! | `health` | Collects the cluster's issues, and summarizes its health in one sentence. |
-//! | `inline` | Tells whether Arctic carries the traffic between two inline servers. |
+//! | `inline` | Reads what an agent says about the traffic between two inline servers. |
 //! | `dom`, `format`, `parts`, `chart` | Provide a virtual DOM, formatting, and components that several pages use. |
 //! | all other scripts | Each implements one page. |
 

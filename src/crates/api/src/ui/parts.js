@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { aboutHost, capitalized, clock, quoted } from "./format.js";
+import { INLINE_LEVELS } from "./inline.js";
 
 /** The longest name or word, in characters, that is kept on one line. A longer one might not fit on a phone. */
 const UNBROKEN_MAX = 32;
@@ -59,6 +60,14 @@ export const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? h(
 export function offerReason(reason, host) {
     const [cause, fix] = reason.split(" Fix: ");
     return [withCode(aboutHost(capitalized(cause), host)), fix && [` Run on ${host}: `, h("code", null, fix)]];
+}
+
+export const inlineState = (traffic) => state(traffic.state, INLINE_LEVELS[traffic.state] ?? "none");
+
+/** Shows since when `host` carries some inline traffic, or else why it does not, and what would change that. */
+export function inlineDetails({ since, reason, fix }, host) {
+    if (!reason) return `Carried since ${clock(since)}.`;
+    return [`On the wire in clear since ${clock(since)}, because ${aboutHost(reason, host)}. `, fix && fixAdvice(fix, host)];
 }
 
 /** Returns the name of the peer whose data a page with a `peerHead` shows. */

@@ -15,7 +15,8 @@ const runs = new WeakMap();
 function isCarried(cluster, peer) {
     if (!cluster.hasServices || cluster.isStale) return null;
     const ends = (service) => [service.source_peer_id, service.current_target_peer_id ?? service.target_peer_id];
-    return cluster.services.some((one) => isActive(one) && [cluster.own?.id, peer].every((id) => ends(one).includes(id)));
+    const carries = (service) => isActive(service) && (!service.inline || service.inline.state === "carried");
+    return cluster.services.some((one) => carries(one) && [cluster.own?.id, peer].every((id) => ends(one).includes(id)));
 }
 
 async function measure(cluster, peer, reverse, redraw) {

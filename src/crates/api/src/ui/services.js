@@ -11,8 +11,9 @@ import {
     fact,
     gauge,
     head,
+    inlineDetails,
+    inlineState,
     mark,
-    offerReason,
     placeholder,
     quiet,
     search,
@@ -44,14 +45,14 @@ function condition(service) {
         return [state("unknown"), h("small", null, `${service.source_peer_name} is not responding`)];
     }
     if (service.paused) return state("paused");
-    if (service.inline?.isCarried === false) {
-        return [state("in clear", "warn"), h("small", null, offerReason(service.inline.reason, service.inline.host))];
+    if (service.inline?.reason) {
+        return [inlineState(service.inline), h("small", null, inlineDetails(service.inline, service.inline.host))];
     }
     if (service.areTargetsDown) {
         return [state("inactive"), h("small", null, `${service.target_peer_name} is not responding`)];
     }
     if (failed) return [state("failed"), h("small", null, aboutHost(failed.message, failed.peer))];
-    if (service.inline?.isCarried === null) return [state("unknown"), h("small", null, "Neither server has been asked.")];
+    if (service.inline?.state === "unknown") return [state("unknown"), h("small", null, "Neither server has told its state.")];
     return service.state !== "active" ? state(service.state) : state(pending ? "pending" : "active");
 }
 
@@ -134,7 +135,7 @@ function list(page) {
 }
 
 function noRoutes(service) {
-    if (service.inline) {
+    if (service.automatic && service.inline) {
         const servers = `${service.source_peer_name} and ${service.target_peer_name}`;
         return empty(`This service needs no route, because ${servers} are inline servers. To list their addresses, run:`, "arctic sites list");
     }

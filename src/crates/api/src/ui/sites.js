@@ -2,20 +2,18 @@
 
 import { h } from "./dom.js";
 import { aboutHost } from "./format.js";
-import { isInlineOffer } from "./inline.js";
-import { empty, offerReason, peerHead, placeholder, quiet, section, shownHost, state, table } from "./parts.js";
+import { empty, inlineDetails, inlineState, offerReason, peerHead, placeholder, quiet, section, shownHost, state, table } from "./parts.js";
 import { call } from "./session.js";
 
 const LEVELS = { routed: "ok", local: "ok", ignored: "none", declined: "warn" };
-/** What the status of an offer means for the address of an inline server, which gets no route. */
-const INLINE_WORDS = { routed: "carried", declined: "in clear" };
 
-function offerState(offer, list) {
+function offerState(offer) {
     if (offer.manual_service) return state("manual route", "ok");
-    return state((isInlineOffer(list, offer) && INLINE_WORDS[offer.status]) || offer.status, LEVELS[offer.status]);
+    return offer.inline ? inlineState(offer.inline) : state(offer.status, LEVELS[offer.status]);
 }
 
 function reason(offer, host) {
+    if (offer.inline && !offer.manual_service) return inlineDetails(offer.inline, host);
     if (!offer.manual_service) return offer.reason && offerReason(offer.reason, host);
     const route = `A route of the service ${offer.manual_service} leads into this network.`;
     return [route, h("small", null, `The offer itself is ${offer.status}. `, offer.reason && offerReason(offer.reason, host))];
@@ -41,7 +39,7 @@ function offerTable(list, host) {
     const columns = [
         { name: "Network", cell: (offer) => offer.network },
         { name: "Offered by", cell: (offer) => offer.peer_name },
-        { name: "Status", cell: (offer) => offerState(offer, list) },
+        { name: "Status", cell: (offer) => offerState(offer) },
         { name: "Reason", class: "long", cell: (offer) => reason(offer, host) },
     ];
     return table("Offers", columns, list.offers, (offer) => `${offer.network} ${offer.peer_id}`);

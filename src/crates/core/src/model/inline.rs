@@ -1,6 +1,6 @@
 //! The settings of an inline server, and the reasons why its traffic takes another way (sites.md §4).
 
-use super::ServiceBody;
+use super::{ServiceBody, json_words};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -74,6 +74,19 @@ pub struct InlineAddress {
     /// The address on the interface. It differs from `offered` behind 1:1 NAT.
     pub local: IpAddr,
     pub interface: String,
+}
+
+json_words! {
+    /// Whether the traffic with another inline server is carried. In every other state, it takes the wire in clear.
+    pub enum InlineState {
+        Carried, "carried";
+        /// The servers are still setting it up.
+        Starting, "starting";
+        /// The wire is the better way, or the operator has chosen it.
+        Bypassed, "bypassed";
+        Paused, "paused";
+        Failed, "failed";
+    }
 }
 
 /// Why the traffic with an address of an inline server takes plain routing at the moment.

@@ -60,7 +60,7 @@ pub use family::{Family, alias_network, onward_network};
 pub use finding::{Finding, Findings};
 pub use flow::{ExchangeId, FlowCarrier, FlowState, Treatment};
 pub use id::{ClientId, ClusterId, CustomerId, IdError, LicenseId, PeerId, RequestId, ServiceId, looks_like_id};
-pub use inline::{Doubt, INLINE_ADDRESSES_MAX, InlineAddress, InlineSettings, OnWire, is_inline_service};
+pub use inline::{Doubt, INLINE_ADDRESSES_MAX, InlineAddress, InlineSettings, InlineState, OnWire, is_inline_service};
 pub use invitation::{Invitation, InvitationError};
 pub(crate) use key::base64_bytes;
 #[cfg(debug_assertions)]

@@ -1,14 +1,23 @@
 //! What the engines need to know about inline servers (sites.md §4).
 
 use crate::{
-    model::{Destination, InlineAddress, PeerId, Ports, ServiceId},
-    wire::inline::Flow,
+    model::{DataPorts, Destination, Endpoint, InlineAddress, PeerId, Ports, ServiceId},
+    wire::{
+        inline::Flow,
+        ip::{TCP, UDP},
+    },
 };
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
+
+/// Returns the protocols and ports of a member's agent. Their packets always stay on the wire.
+pub fn agent_ports(endpoints: &[Endpoint], data_ports: DataPorts) -> impl Iterator<Item = (u8, u16)> + '_ {
+    let api = endpoints.iter().map(|endpoint| (TCP, endpoint.port()));
+    api.chain([(TCP, data_ports.tproxy), (UDP, data_ports.iptun)])
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InlineTable {
@@ -52,6 +61,14 @@ pub struct InlineRoute {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     pub ports: Ports,
+}
+
+impl InlineTable {
+    /// Returns whether either server wants the traffic with a peer carried even where that gains no speed.
+    pub fn carries_near(&self, peer: PeerId) -> bool {
+        self.own.as_ref().is_some_and(|own| own.carries_near)
+            || self.peers.get(&peer).is_some_and(|peer| peer.carries_near)
+    }
 }
 
 impl InlineRoute {

@@ -34,7 +34,7 @@ pub use explain::{Criterion, Mismatch};
 pub use fallback::{Fallback, FallbackFacts, PlainRoutes, Proofs};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use inherited::Inherited;
-pub use inline::{InlineHost, InlinePeer, InlineRoute, InlineTable};
+pub use inline::{InlineHost, InlinePeer, InlineRoute, InlineTable, agent_ports};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
 pub use networks::{
     internet, is_default_route, is_link_local, is_part_of, is_private, is_private_or_link_local, is_routable_host,

@@ -9,13 +9,13 @@ use crate::{
 };
 use arctic_core::{
     model::{Accounts, HostUplinks, PeerId, ServiceId, SessionReport, TrafficClass, Transport},
-    wire::{stream::StreamRefusal, test_call::Trip},
+    wire::{inline::Flow, stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
     BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowEnds, FlowFilter, Flows, Handshakes,
     NotOpened, ObservedFlow, Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
-use arctic_host::inline::Ending;
+use arctic_host::inline::{Ending, Gated};
 use arctic_waits::WaitTimes;
 use std::{
     collections::BTreeMap,
@@ -162,6 +162,10 @@ impl Questions for Queries {
                 inline.drain(ending).await;
             }
         })
+    }
+
+    fn gated(&self, flow: Flow) -> Gated {
+        self.inline.upgrade().map_or(Gated::Unseen, |inline| inline.gated(flow))
     }
 
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>> {

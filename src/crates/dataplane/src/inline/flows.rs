@@ -1,13 +1,17 @@
 //! Lists and counts the flows between inline servers. Both servers list each flow.
 
+use super::Inline;
 use crate::stats::{Counters, OpenFlow, ServiceCounters};
 use arctic_core::{
-    model::{Doubt, FlowCarrier, PeerId, ServiceId},
+    model::{Doubt, FlowCarrier, PeerId, ServiceId, lock},
     routing::InlinePeer,
     wire::{inline::Flow, ip::TCP},
 };
-use arctic_host::env::FlowEnds;
-use arctic_transport::inline::segment::{ACK, FIN, RST, SYN};
+use arctic_host::{env::FlowEnds, inline::Gated};
+use arctic_transport::inline::{
+    gate::Way,
+    segment::{ACK, FIN, RST, SYN},
+};
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -17,6 +21,7 @@ const IDLE_SECONDS_MAX: u32 = 60;
 /// How long a closed TCP connection is still listed, so that its last segments do not begin another flow.
 const CLOSED_SECONDS_MAX: u32 = 3;
 const IDLE: &str = "no packets for one minute";
+const REFUSED: &str = "the server refused the connection";
 const NO_BULK: &str = "it has not sent in bulk";
 /// The most flows that are listed. The packets of further ones count only in their service's totals and in the usage.
 const FLOWS_MAX: usize = 16_384;
@@ -64,6 +69,8 @@ struct Listed {
     counters: Arc<ServiceCounters>,
     has_local_client: bool,
     idle_seconds: u32,
+    /// Whether a TCP connection has had nothing but its SYN.
+    is_opening: bool,
     /// Whether the remote and the local end of a TCP connection have finished.
     has_finished: [bool; 2],
     way: Option<TcpWay>,
@@ -125,6 +132,7 @@ impl Sighting<'_> {
             counters: counters.service(service),
             has_local_client,
             idle_seconds: 0,
+            is_opening: self.seen.flags & (SYN | ACK) == SYN,
             has_finished: [false; 2],
             way: None,
         }
@@ -154,7 +162,8 @@ impl Flows {
         let is_full = self.0.len() >= FLOWS_MAX;
         let flow = match self.0.entry(key) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(_) if is_full => return sighting.count_unlisted(counters),
+            // A reset begins no flow.
+            Entry::Vacant(_) if is_full || flags & RST != 0 => return sighting.count_unlisted(counters),
             Entry::Vacant(place) => place.insert(sighting.open(counters)),
         };
         way.into_iter().for_each(|way| flow.follow_way(way));
@@ -168,7 +177,14 @@ impl Flows {
             flow.counters.meter.count(to_target, bytes as u64);
         }
         flow.counters.tunnel_packets.fetch_add(1, Relaxed);
-        Placed { service: flow.service, to_target }
+        let placed = Placed { service: flow.service, to_target };
+
+        let is_refusal = flow.is_opening && !to_target && flags & RST != 0;
+        flow.is_opening &= flags & (SYN | ACK) == SYN;
+        if is_refusal && let Some(flow) = self.0.remove(&key) {
+            flow.listed.refuse(REFUSED);
+        }
+        placed
     }
 
     /// Returns the place of a listed flow's leaving packets.
@@ -183,5 +199,17 @@ impl Flows {
             let limit = if flow.is_closed() { CLOSED_SECONDS_MAX } else { IDLE_SECONDS_MAX };
             flow.idle_seconds <= limit && has_service(flow.service)
         });
+    }
+}
+
+impl Inline {
+    pub(crate) fn gated(&self, flow: Flow) -> Gated {
+        let running = lock(&self.running).clone();
+        match running.and_then(|running| lock(&running.admission).gate.way_of(flow)) {
+            None => Gated::Unseen,
+            Some((_, true)) => Gated::Testing,
+            Some((Way::Session, false)) => Gated::Carried,
+            Some((Way::Wire, false)) => Gated::OnWire,
+        }
     }
 }

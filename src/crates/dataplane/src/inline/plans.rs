@@ -4,7 +4,7 @@ use super::{admission::Remote, connections::Route};
 use crate::session::Retained;
 use arctic_core::{
     model::{Mono, OnWire, PeerId, Rng},
-    routing::{Forwarding, InlineHost, InlinePeer, PeerPath},
+    routing::{Forwarding, InlineHost, InlinePeer, agent_ports},
     wire::{
         inline::{AddressChallenge, Asked, Report, Stance},
         ip::{TCP, UDP},
@@ -96,12 +96,6 @@ pub(super) fn own_ports(config: &EngineSetup) -> BTreeSet<(u8, u16)> {
     tcp.map(|port| (TCP, *port)).chain([(UDP, udp)]).collect()
 }
 
-fn ports_of(path: &PeerPath) -> impl Iterator<Item = (u8, u16)> + '_ {
-    let ports = path.data_ports;
-    let api = path.endpoints.iter().map(|endpoint| (TCP, endpoint.port()));
-    api.chain([(TCP, ports.tproxy), (UDP, ports.iptun)])
-}
-
 pub(super) fn goodbye() -> Report {
     Report { stance: Stance::Stopping, ..Report::default() }
 }
@@ -147,7 +141,7 @@ impl Control {
         for (id, offers) in forwarding.inline.peers.iter().filter(|(id, _)| is_inline(id)) {
             let choices = Choices {
                 is_paused: offers.is_paused,
-                carries_near: self.own.carries_near || offers.carries_near,
+                carries_near: forwarding.inline.carries_near(*id),
                 is_too_old: forwarding.earlier_peers.contains(id) && !self.own.carries_near,
             };
             let peer = self.peers.entry(*id).or_default();
@@ -185,8 +179,10 @@ impl Control {
             step.reports.extend(peer.poll_report(facts.now, self.is_stopping).map(|report| (id, report)));
             step.is_awake |= peer.repeats.0 > 0 || peer.neighbour.is_awake(facts.now);
 
-            let sockets =
-                |remote: IpAddr| ports_of(path).map(move |(protocol, port)| (protocol, (remote, port).into()));
+            let sockets = |remote: IpAddr| {
+                agent_ports(&path.endpoints, path.data_ports)
+                    .map(move |(protocol, port)| (protocol, (remote, port).into()))
+            };
             step.plan.peer_ports.extend(offers.addresses.iter().copied().flat_map(sockets));
             peer.plan(id, offers, (&self.own, self.is_stopping), facts, &mut step);
         }

@@ -171,7 +171,7 @@ impl FlowTable {
             reason: Mutex::new(CUT),
         });
         listed.open.insert(entry.flow.number, entry.clone());
-        OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None }
+        OpenFlow { table: self.clone(), entry, connection_of, is_refused: false, shared_meter: None }
     }
 
     pub(crate) fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
@@ -250,6 +250,7 @@ pub(crate) struct OpenFlow {
     table: Arc<FlowTable>,
     entry: Arc<Entry>,
     connection_of: Option<Arc<ServiceCounters>>,
+    is_refused: bool,
     /// A meter that this flow shares with others, in addition to that of its service.
     pub shared_meter: Option<Arc<Meter>>,
 }
@@ -337,6 +338,13 @@ impl OpenFlow {
     pub(crate) fn ends(&mut self, reason: &'static str) {
         *lock(&self.entry.reason) = reason;
     }
+
+    /// Ends a flow that was listed with its SYN, and has never opened.
+    pub(crate) fn refuse(mut self, reason: &'static str) {
+        self.explain(None);
+        self.ends(reason);
+        self.is_refused = true;
+    }
 }
 
 impl Drop for OpenFlow {
@@ -355,6 +363,9 @@ impl Drop for OpenFlow {
             keep(&mut listed.observed, (self.entry.opened_at, observed));
         }
         let change = listed.change();
-        keep(&mut listed.ended, Past(change, flow));
+        match self.is_refused {
+            true => keep(&mut listed.refused, Past(change, Flow { state: FlowState::Refused, ..flow })),
+            false => keep(&mut listed.ended, Past(change, flow)),
+        }
     }
 }

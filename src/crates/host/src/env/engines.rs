@@ -1,7 +1,6 @@
 use super::{BoxFuture, BoxStream, EgressWatch, Handshakes, UsageMeter, no_uplinks};
-use crate::inline::Ending;
-use crate::inline::InlineStatus;
-use arctic_core::wire::{perf::Sent, test_call::Trip};
+use crate::inline::{Ending, Gated, InlineStatus};
+use arctic_core::wire::{inline, perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
         Account, Accounts, DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, Port,
@@ -446,6 +445,8 @@ pub trait Questions: Send + Sync + 'static {
     fn take_next(&self, stream: BoxStream);
     /// Ends the early ACKs of an inline server, and waits until what it has acknowledged is delivered, within the limits of a stop.
     fn drain_bursts(&self, ending: Ending) -> BoxFuture<'_, ()>;
+    /// Returns what an inline server has done with a flow, which has the address of the interface as its local one.
+    fn gated(&self, flow: inline::Flow) -> Gated;
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
     /// Probes the IP tunnel's path MTU. Returns `None` if the peer answers no probes.

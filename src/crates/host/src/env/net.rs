@@ -78,6 +78,11 @@ pub trait Net: Send + Sync + 'static {
     fn connect_to_server<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
         self.connect_plainly(to)
     }
+    /// Opens a TCP connection, or sends datagrams until one is answered, as another program on this host would. The socket
+    /// lacks the agent's fwmark, so an inline server carries its packets. The caller sets the timeout.
+    fn try_as_client(&self, _protocol: u8, _client: SocketAddr, _dest: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}

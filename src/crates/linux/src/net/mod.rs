@@ -1,6 +1,7 @@
 //! The control plane's TCP connections, on tokio sockets. The API port also accepts data plane connections from peers,
 //! which are recognized by their TLS ClientHello.
 
+mod client;
 mod hello;
 mod metered;
 
@@ -13,6 +14,7 @@ use super::{
 use arctic_core::{
     model::{Endpoint, InterfaceId, PeerId, lock},
     routing::Egress,
+    wire::ip::TCP,
 };
 use arctic_host::env::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, UsageMeter};
 use arctic_host::race;
@@ -178,6 +180,10 @@ impl Net for TokioNet {
             let attempt = |addr| async move { race::plain_socket(addr)?.connect(addr).await };
             Ok(Box::new(race::connect_by(found, to.port(), attempt).await?) as BoxStream)
         })
+    }
+
+    fn try_as_client(&self, protocol: u8, from: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
+        if protocol == TCP { Box::pin(client::connect(from, dest)) } else { Box::pin(client::exchange(from, dest)) }
     }
 
     fn meter(&self, stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {

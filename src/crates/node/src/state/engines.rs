@@ -4,7 +4,7 @@ use crate::process::handover::{Draining, Listing};
 use arctic_core::model::{PeerId, ServiceId, SessionReport, TrafficClass, Transport, lock};
 use arctic_host::{
     env::{Choice, CutOff, Dialled, FlowFilter, Flows, ObservedFlow, Questions, RunningEngines, Traffic},
-    inline::InlineStatus,
+    inline::{Gated, InlineStatus},
 };
 use arctic_reconcile::Publisher;
 use arctic_waits::WaitTimes;
@@ -85,6 +85,10 @@ impl EngineHandle {
 
     pub fn choice_for_class(&self, target: PeerId, class: TrafficClass) -> Option<Choice> {
         self.questions()?.choice(target, class)
+    }
+
+    pub fn gated(&self, flow: arctic_core::wire::inline::Flow) -> Gated {
+        self.questions().map_or(Gated::Unseen, |engines| engines.gated(flow))
     }
 
     pub fn policy_refusals(&self) -> BTreeMap<String, u64> {

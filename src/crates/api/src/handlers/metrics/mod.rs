@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod host;
+mod inline;
 mod rows;
 mod uplinks;
 
@@ -94,6 +95,7 @@ fn own_page(r: &Request) -> Result<String, Refused> {
     page.gauge("up_seconds", "Seconds since the agent started.", up.as_secs_f64());
     peers(&mut page, r)?;
     host::add(&mut page, r.node())?;
+    inline::add(&mut page, r.node())?;
     services(&mut page, r)?;
     let refusals = r.node().engines().policy_refusals();
     let by_rule = refusals.iter().map(|(rule, count)| (vec![("rule", rule.as_str())], *count as f64));

@@ -16,7 +16,7 @@ use arctic_api_types::{
 };
 use arctic_cluster::membership::{self, Detour};
 use arctic_core::model::{Code, Endpoint, Path, PeerId, PeerStatus, PublicKey, Refused, Scope, UnixTime, same_name};
-use arctic_node::{AddPeer, Added, Examined, PeerHealth, PeerInterval, bits_per_s};
+use arctic_node::{AddPeer, Added, Examined, InlineReport, InlineTraffic, PeerHealth, PeerInterval, bits_per_s};
 use arctic_store::PeerRow;
 
 pub(crate) async fn list(r: Request) -> ApiResult {
@@ -28,9 +28,10 @@ pub(crate) async fn list(r: Request) -> ApiResult {
             && status.is_none_or(|s| s == r.node().cluster().health.peer_health(p.peer_id).status)
     };
 
+    let report = r.node().cluster().sites.inline_report()?;
     let mut peers = Vec::new();
     for row in rows.iter().filter(wanted) {
-        peers.push(with_session(&r, row.peer_id, view(&r, row)?));
+        peers.push(with_session(&r, &report, row.peer_id, view(&r, row)?));
     }
     ApiAnswer::ok(&PeerList { peers })
 }
@@ -39,11 +40,12 @@ pub(crate) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     let responds =
         if r.prefers("probe") { r.node().diagnostics().liveness.probe_peer(row.peer_id).await } else { None };
-    ApiAnswer::ok(&with_session(&r, row.peer_id, Peer { responds, ..view(&r, &row)? }))
+    let report = r.node().cluster().sites.inline_report()?;
+    ApiAnswer::ok(&with_session(&r, &report, row.peer_id, Peer { responds, ..view(&r, &row)? }))
 }
 
-/// Fills in the fields that describe the session with the peer.
-fn with_session(r: &Request, peer: PeerId, view: Peer) -> Peer {
+/// Fills in the fields that describe the session with the peer, and its inline traffic.
+fn with_session(r: &Request, report: &InlineReport, peer: PeerId, view: Peer) -> Peer {
     let session = r.node().engines().session(peer).unwrap_or_default();
     let queue_delay_ms = session.queue_delay().map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
@@ -73,6 +75,7 @@ fn with_session(r: &Request, peer: PeerId, view: Peer) -> Peer {
         giving_way: text(session.giving_way.map(|direction| direction.text())),
         window_bytes: congestion.map(|c| c.window_bytes),
         pacing_bps: congestion.map(|c| c.pacing_bps),
+        inline: report.of_peer(peer).map(InlineTraffic::to_response),
         ..view
     }
 }

@@ -10,12 +10,12 @@ use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
         CollectMap, PeerId, Refused, Route, RouteKind, Service, ServiceRecord, ServiceState, TrafficClass, Transport,
-        interface_name,
+        interface_name, is_inline_service,
     },
     routing::{CompiledRoute, is_default_route, sort_routes},
 };
 use arctic_host::env::{Choice, Traffic};
-use arctic_node::Node;
+use arctic_node::{InlineReport, InlineTraffic, Node};
 use arctic_reconcile::{Condition, Status, TARGET_UNREACHABLE};
 use arctic_store::Pause;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -39,6 +39,7 @@ pub(crate) struct ViewContext<'a> {
     own_id: PeerId,
     traffic: Traffic,
     pause: Pause,
+    inline: Arc<InlineReport>,
 }
 
 impl ViewContext<'_> {
@@ -50,8 +51,9 @@ impl ViewContext<'_> {
         let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
         let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.engines().traffic());
         let pause = node.store().read(|v| v.pause())?;
+        let inline = node.cluster().sites.inline_report()?;
         node.find_in_reconcile_status(|status| {
-            f(&ViewContext { names, entitlement, status, node, own_id, traffic, pause })
+            f(&ViewContext { names, entitlement, status, node, own_id, traffic, pause, inline })
         })
     }
 
@@ -96,6 +98,14 @@ impl ViewContext<'_> {
         }
         let target = self.status.targets.get(id).copied().unwrap_or(body.target_peer_id);
         self.node.engines().choice_for_class(target, class.unwrap_or_default())
+    }
+
+    /// Returns the state of the traffic with the other end of a service, if this host and that end are inline servers.
+    fn inline_traffic(&self, Service { id, body, .. }: &Service) -> Option<&InlineTraffic> {
+        let other = if body.source_peer_id == self.own_id { body.target_peer_id } else { body.source_peer_id };
+        let traffic = self.inline.of_peer(other).filter(|_| body.has_end(self.own_id))?;
+        let has_no_tunnel = self.node.engines().forwarding.borrow().inline.services.contains(id);
+        (is_inline_service(body) || has_no_tunnel).then_some(traffic)
     }
 
     fn show(&self, service: &ServiceRecord) -> responses::Service {
@@ -151,6 +161,7 @@ impl ViewContext<'_> {
             fail_open: service.options.fail_open.then_some(true),
             tcp_as_packets: service.options.tcp_as_packets.then_some(true),
             answer_early: service.options.answer_early.then_some(true),
+            inline: self.inline_traffic(service).map(InlineTraffic::to_response),
             direct: None,
             routes: None,
         }

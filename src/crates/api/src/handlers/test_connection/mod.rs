@@ -1,5 +1,7 @@
 //! `POST /v1/test` (api.md §6), which follows a probe from a client to a server, and `POST /v1/gossip/watch`, with which the
-//! target peer takes part.
+//! target peer takes part. `inline` tests the way to another inline server, which no route leads to.
+
+mod inline;
 
 use super::explain;
 use crate::{
@@ -51,6 +53,9 @@ struct Refusal {
     reason: Option<Label>,
     message: String,
     stop: Option<Stop>,
+    /// What to do about a refusal without a stop. It is never taken from a peer.
+    #[serde(skip)]
+    advice: Option<String>,
 }
 
 /// Reads who has refused a test behind a target peer. For this host, that is either the server or that peer.
@@ -69,11 +74,22 @@ fn reason<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Label>, D::Error>
 
 impl Refusal {
     fn new(by: Label, reason: Option<Label>, message: impl Into<String>) -> Self {
-        Self { by, reason, message: message.into(), stop: None }
+        Self { by, reason, message: message.into(), stop: None, advice: None }
     }
 
     fn at(by: Label, stop: Stop) -> Self {
         Self { stop: Some(stop.clone()), ..Self::new(by, Some(BY_FIREWALL), stop.cause) }
+    }
+
+    fn advising(self, advice: impl Into<String>) -> Self {
+        Self { advice: Some(advice.into()), ..self }
+    }
+
+    fn fix(&self) -> Option<String> {
+        let Some(Stop { host, fix, .. }) = &self.stop else { return self.advice.clone() };
+        Some(fix.clone().unwrap_or(format!(
+            "If this traffic should pass, change that chain. `arctic doctor` on {host} names a missing rule."
+        )))
     }
 
     fn is_because(&self, refusal: StreamRefusal) -> bool {
@@ -94,16 +110,20 @@ struct Test<'a> {
     took: Option<Duration>,
 }
 
-/// Handles `POST /v1/test`. Without `src`, the client is the agent's own host. Nothing is sent unless a route would capture it.
+/// Handles `POST /v1/test`. Without `src`, the client is the agent's own host. Nothing is sent unless a route would capture it,
+/// or the server is an inline peer.
 pub(crate) async fn test(r: Request) -> ApiResult {
     let TestConnection { dest, src, protocol } = requests::parse(&r.body)?;
     let protocol = protocol.unwrap_or(TCP);
     let protocol_name = if protocol == TCP { "tcp" } else { "udp" };
     let (source, dest) = ends(&r, src, &dest).await?;
-    let Test { route, target, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
+    let Test { client, route, target, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
     let Outcome { refusal, is_unanswered, warnings } = outcome;
     let (result, message) = match &refusal {
         Some(refusal) => (if refusal.by == "route" { "not_carried" } else { "refused" }, refusal.message.as_str()),
+        None if is_unanswered && route.inline.is_some() => {
+            ("unanswered", "nothing responded to the datagram, and no error came back")
+        }
         None if is_unanswered => ("unanswered", "the datagram passed every gateway, but the server did not respond"),
         None if protocol == UDP => ("open", "the server responded to the datagram"),
         None => ("open", "the server accepted the connection"),
@@ -112,7 +132,7 @@ pub(crate) async fn test(r: Request) -> ApiResult {
     let stop = refusal.as_ref().and_then(|refusal| refusal.stop.as_ref());
 
     let test = ConnectionTest {
-        source: source.to_string(),
+        source: client.ip().to_string(),
         dest: dest.to_string(),
         result: result.to_string(),
         refused_by: text(refusal.as_ref().map(|refusal| refusal.by)),
@@ -128,13 +148,10 @@ pub(crate) async fn test(r: Request) -> ApiResult {
         protocol: protocol_name.to_string(),
         firewall_host: stop.map(|stop| stop.host.clone()),
         firewall_hook: stop.map(|stop| stop.hook.clone()),
-        fix: stop.map(|Stop { host, fix, .. }| {
-            fix.clone().unwrap_or(format!(
-                "If this traffic should pass, change that chain. `arctic doctor` on {host} names a missing rule."
-            ))
-        }),
+        fix: refusal.as_ref().and_then(Refusal::fix),
         firewall_chains: stop.map(|stop| stop.chains.clone()).unwrap_or_default(),
         warnings,
+        inline: route.inline.clone(),
     };
     ApiAnswer::ok(&test)
 }
@@ -210,11 +227,16 @@ impl<'a> Test<'a> {
         hubs_left: u8,
     ) -> Result<Self, Refused> {
         let flow = FirstPacket { source, dest: dest.ip(), protocol, dest_port: Some(dest.port()), interface: None };
-        let explain::Explained { response: route, winner } = explain::explanation(r, &flow).await?;
+        let explain::Explained { response: route, winner, inline } = explain::explanation(r, &flow).await?;
         let target = winner.as_ref().map(|route| route.target);
         let probes = &r.node().diagnostics().probes;
         let client = SocketAddr::new(source, probes.next_port());
         let mut test = Self { r, protocol, client, dest, route, target, outcome: Outcome::default(), took: None };
+        if let Some(packet) = inline {
+            test.run_inline(&packet).await?;
+            return Ok(test);
+        }
+
         let captured = winner.map(|route| route.service).zip(target).filter(|_| test.route.result == "captured");
         let Some((service, target)) = captured else {
             test.outcome.refusal = Some(Refusal::new("route", None, test.route.message.clone()));

@@ -7,7 +7,7 @@ use crate::cli::{
     output::{self, Column, Noun, View, amounts::ms, cell_plain, or_empty},
     session::CliSession,
 };
-use arctic_api_types::responses::{ConnectionTest, Ping, Plane, key};
+use arctic_api_types::responses::{ConnectionTest, PROVIDER_FIREWALL, Ping, Plane, key};
 use serde_json::json;
 use std::time::Duration;
 
@@ -85,9 +85,15 @@ pub(crate) async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliEr
     }
     Err(match (response.result.as_str(), response.refused_by.as_deref()) {
         ("open" | "unanswered", _) => return Ok(()),
+        ("not_carried", _) if response.inline.is_some() => {
+            error(Exit::General, format!("Arctic does not carry this connection: {message}"))
+        }
         ("not_carried", _) => {
             let hint = format!("arctic routes explain --src {source} --dst {}", host_of(dest));
             error(Exit::General, format!("no service carries this connection: {message}")).with_hint(hint)
+        }
+        _ if response.reason.as_deref() == Some(PROVIDER_FIREWALL) => {
+            error(Exit::General, format!("a firewall between the servers blocks traffic from {source} to {dest}"))
         }
         (_, Some("firewall")) => {
             error(Exit::General, format!("the firewall on the agent's host drops connections from {source} to {dest}"))
@@ -118,7 +124,8 @@ fn hops_text(response: &ConnectionTest) -> String {
     };
     let mut rows = vec![row("Client", &response.source, None)];
     if response.service_id.is_some() {
-        let service = format!("{} ({})", or_empty(&response.service_name), or_empty(&response.transport));
+        let way = if response.inline.is_some() { "inline" } else { or_empty(&response.transport) };
+        let service = format!("{} ({way})", or_empty(&response.service_name));
         rows.push(row("Service", &service, None));
         rows.push(row("Target", or_empty(&response.target_peer_name), response.peer_rtt_ms));
         let beyond = response.took_ms.zip(response.peer_rtt_ms).map(|(took, peer)| (took - peer).max(0.0));
@@ -127,9 +134,10 @@ fn hops_text(response: &ConnectionTest) -> String {
     // The result is no row of the table, because a long message would push the times off the screen.
     let took = response.took_ms.map(|time| format!(" ({time:.1} ms)")).unwrap_or_default();
     let label = if response.service_id.is_some() { "Result " } else { "Result" };
+    let inline = response.inline.as_ref().map(|traffic| ("Inline", output::inline::text(traffic)));
     let result = [(label, format!("{}{took}", response.message))];
     let fix = response.fix.clone().map(|fix| ("Fix", fix));
-    output::lines(&[], &rows) + &output::labelled(result.into_iter().chain(fix))
+    output::lines(&[], &rows) + &output::labelled(inline.into_iter().chain(result).chain(fix))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::cli::{
     values::cleared_or,
 };
 use arctic_api_types::responses::{Service, ServiceList, key};
-use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
+use arctic_core::model::{InlineState, ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
 pub(crate) const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
@@ -28,9 +28,7 @@ pub(crate) const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
     Column::new("TARGET", key!(Service.target_peer_name), cell_target),
     Column::new("TRANSPORT", key!(Service.transport_type), cell_plain),
     Column::new("FLAGS", "flags", cell_flags),
-    Column::new("STATE", key!(Service.state), |s, key, view| {
-        if s.paused == Some(true) { "paused".to_owned() } else { cell_plain(s, key, view) }
-    }),
+    Column::new("STATE", key!(Service.state), cell_state),
     Column::wide("ROUTES", key!(Service.route_count), cell_plain),
     Column::wide("LIMIT", key!(Service.bandwidth_limit_mbps), cell_limit),
     Column::wide("INTERFACE", key!(Service.interface_name), cell_plain),
@@ -53,6 +51,15 @@ fn cell_target(service: &Received<Service>, _: &'static str, _: &View) -> String
         text += &format!(", {}{}", name.unwrap_or(id), star(id));
     }
     text
+}
+
+/// A service between inline servers is active only while their traffic is carried.
+fn cell_state(service: &Received<Service>, key: &'static str, view: &View) -> String {
+    match &service.inline {
+        _ if service.paused == Some(true) => "paused".to_owned(),
+        Some(traffic) if !traffic.is(InlineState::Carried) => traffic.state.clone(),
+        _ => cell_plain(service, key, view),
+    }
 }
 
 fn flags(service: &Service) -> String {
@@ -135,6 +142,9 @@ fn print_service(session: &CliSession, mut service: Received<Service>) -> Result
     if let Some(shown) = service.json.get_mut(key!(Service.traffic)).filter(|_| !session.view.is_structured()) {
         let unknown = || "known only to the source and target peers".to_owned();
         *shown = json!(service.body.traffic.as_ref().map_or_else(unknown, traffic_text));
+    }
+    if !session.view.is_structured() {
+        output::inline::put_into_words(&mut service.json, service.body.inline.as_ref());
     }
     session.print_one(&SERVICE, service)
 }

@@ -4,7 +4,7 @@ use crate::cli::{
     args::{Globals, SitesCommand},
     client::{ApiRequest, Received, given_options, list_of},
     errors::CliError,
-    output::{self, Column, Noun, cell_plain},
+    output::{self, Column, Noun, View, cell_plain},
     session::CliSession,
 };
 use arctic_api_types::responses::{Offer, Site, SiteList, key};
@@ -18,10 +18,24 @@ use serde_json::{Value, json};
 const OFFER: Noun<Received<Offer>> = Noun::of_response(&[
     Column::new("NETWORK", key!(Offer.network), cell_plain),
     Column::new("PEER", key!(Offer.peer_name), cell_plain),
-    Column::new("STATUS", key!(Offer.status), cell_plain),
-    Column::new("REASON", key!(Offer.reason), cell_plain),
+    Column::new("STATUS", key!(Offer.status), cell_status),
+    Column::new("REASON", key!(Offer.reason), cell_reason),
     Column::wide("PEER-ID", key!(Offer.peer_id), cell_plain),
 ]);
+
+/// An offer that this host does not take is no concern if a manual route carries its traffic.
+fn cell_status(offer: &Received<Offer>, key: &'static str, view: &View) -> String {
+    if offer.manual_service.is_some() { "manual".to_owned() } else { cell_plain(offer, key, view) }
+}
+
+fn cell_reason(offer: &Received<Offer>, key: &'static str, view: &View) -> String {
+    let Some(service) = &offer.manual_service else { return cell_plain(offer, key, view) };
+    let route = format!("a route of service {service} leads into it");
+    match offer.reason.as_ref().filter(|_| offer.status == "declined") {
+        Some(reason) => format!("{route}; the offer itself is declined: {reason}"),
+        None => route,
+    }
+}
 
 pub(crate) async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
     let mut options = json!({});

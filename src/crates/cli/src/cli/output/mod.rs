@@ -1,9 +1,11 @@
 //! Renders tables, records, JSON, YAML and CSV for stdout (cli.md §2). This file does no I/O.
 //!
-//! `amounts` formats bytes and rates, `fit` wraps lines, `screen` draws full-screen views, and `log` and `prompt` write to stderr.
+//! `amounts` formats bytes and rates, `inline` the state of inline traffic, `fit` wraps lines, `screen` draws full-screen views,
+//! and `log` and `prompt` write to stderr.
 
 pub(crate) mod amounts;
 pub(crate) mod fit;
+pub(crate) mod inline;
 pub(crate) mod log;
 pub(crate) mod prompt;
 pub(crate) mod screen;

@@ -12,6 +12,7 @@ mod report;
 mod routing;
 
 pub use consent::{consent_warnings, first_policy_warning};
+pub use inline::{InlinePacket, InlineReport, InlineTraffic};
 pub use notes::hiding_warnings;
 pub use plan::inline_addresses_for;
 pub use policy::RuleContext;
@@ -33,7 +34,11 @@ use arctic_host::{env::Env, inline::InlineStatus};
 use arctic_store::{Author, GuardFile, Store, StoreError, Tx, allowed_to_block};
 use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -63,6 +68,7 @@ pub struct Sites {
     events: Arc<Events>,
     audit: Arc<AuditLog>,
     inline_status: watch::Sender<InlineStatus>,
+    last_inline: Mutex<Arc<InlineReport>>,
     routing: RoutingWatch,
     pub router_claims: RouterClaims,
 }
@@ -81,6 +87,7 @@ impl Sites {
             events: shared.events.clone(),
             audit: shared.audit.clone(),
             inline_status: shared.engines.inline_status.clone(),
+            last_inline: Mutex::default(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
             router_claims: RouterClaims::new(shared),
         })

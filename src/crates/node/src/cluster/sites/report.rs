@@ -1,6 +1,6 @@
 //! Describes offers, policies and restricted members for `arctic sites` and `arctic doctor`.
 
-use super::{Planned, Sites, guard_checks, notes, plan};
+use super::{InlineTraffic, Planned, Sites, guard_checks, notes, plan};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
     model::{Check, Finding, OrderBy, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
@@ -26,6 +26,8 @@ pub struct SeenOffer {
     pub peer_name: String,
     pub status: OfferStatus,
     pub reason: Option<String>,
+    /// The state of another server's address, if this host is an inline server.
+    pub inline: Option<InlineTraffic>,
 }
 
 impl Sites {
@@ -49,13 +51,19 @@ impl Sites {
                         offer.network
                     );
                     let peer_name = name_of(offer.peer, &peers);
-                    seen.push(SeenOffer { offer, peer_name, status: OfferStatus::Declined, reason: Some(reason) });
+                    seen.push(SeenOffer {
+                        offer,
+                        peer_name,
+                        status: OfferStatus::Declined,
+                        reason: Some(reason),
+                        inline: None,
+                    });
                 }
             }
         }
         notes::mark_paused(&mut seen, own, &services, &self.store.read(|v| v.pause())?);
         notes::annotate(&mut seen, own, &services, &planned.state.site, &host.attached);
-        self.inline_report()?.add_to(&mut seen, own);
+        self.add_inline_offers(&mut seen, own)?;
         Ok(seen)
     }
 
@@ -124,7 +132,7 @@ impl Sites {
 
 /// Returns a finding for each offer that this host makes or should accept, and has no route for.
 pub(super) fn findings(plan: &Planned, peers: &[PeerRow]) -> Vec<Finding> {
-    let finding = |SeenOffer { offer, peer_name, status, reason }| {
+    let finding = |SeenOffer { offer, peer_name, status, reason, .. }| {
         let (network, peer) = (offer.network, shell_word(&peer_name));
         let fix = match plan.services.offers.get(&offer) {
             Some(OfferState::NoService) => "arctic license status".to_owned(),
@@ -173,7 +181,7 @@ fn describe_barred(offer: Offer, barred: &Barred, peers: &[PeerRow]) -> SeenOffe
         Barred::RoutedElsewhere(network) => format!("overlaps {network}, which this host's kernel routes elsewhere"),
     };
     let reason = Some(format!("it comes from a restricted member and {fault}"));
-    SeenOffer { offer, peer_name: name_of(offer.peer, peers), status: OfferStatus::Declined, reason }
+    SeenOffer { offer, peer_name: name_of(offer.peer, peers), status: OfferStatus::Declined, reason, inline: None }
 }
 
 fn describe(offer: Offer, state: OfferState, peers: &[PeerRow]) -> SeenOffer {
@@ -195,5 +203,5 @@ fn describe(offer: Offer, state: OfferState, peers: &[PeerRow]) -> SeenOffer {
             name(other.peer)
         )),
     };
-    SeenOffer { offer, peer_name: name(offer.peer), status, reason }
+    SeenOffer { offer, peer_name: name(offer.peer), status, reason, inline: None }
 }

@@ -7,7 +7,10 @@ use super::{
     reconciler_checks, udp_advice,
 };
 use crate::diagnostics::figures::Figures;
-use arctic_core::model::{Check, CollectMap, Finding, Mono, PeerId, Refused, Verdict};
+use arctic_core::{
+    model::{Check, CollectMap, Finding, Mono, PeerId, Refused, Verdict},
+    routing::Forwarding,
+};
 use arctic_host::env::TunnelLoss;
 use arctic_store::PeerRow;
 use std::{collections::BTreeMap, time::Duration};
@@ -30,6 +33,13 @@ struct PathVerdict {
     mtu: Option<usize>,
     black_hole: Option<Finding>,
     loss: Option<TunnelLoss>,
+}
+
+/// Returns whether a peer is an inline server that shares no tunnel with this host.
+fn is_only_inline(forwarding: &Forwarding, peer: PeerId) -> bool {
+    let mut routed = forwarding.services.iter().filter(|(id, _)| !forwarding.inline.services.contains(id));
+    forwarding.inline.peers.contains_key(&peer)
+        && !routed.any(|(_, service)| service.source == peer || service.targets().any(|target| target == peer))
 }
 
 impl Doctor {
@@ -65,6 +75,10 @@ impl Doctor {
             if forwarding.unreachable.contains(&id) && !self.member.is_healthy(id) {
                 found.push((id, self.silence_of(peer)));
             } else if session.preferred().is_some() && session.udp_silent_for > Some(UDP_SILENT) {
+                // Inline traffic takes the wire instead, which `inline.clear` reports.
+                if is_only_inline(&forwarding, id) {
+                    continue;
+                }
                 let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
                 let cause = format!("{name} does not respond on UDP port {port}, so traffic falls back to TCP");
                 found.push((id, Finding::new("path.tunnel", cause, udp_advice(&name, port))));

@@ -362,11 +362,14 @@ impl Doctor {
     /// respond over UDP.
     fn kcp_checks(&self, status: &Status, ours: &[&Service], peers: &[PeerRow]) -> Vec<Check> {
         let mut found = vec![];
-        for service in ours.iter().filter(|service| service.body.transport_type != Transport::Tcp) {
+        // Inline traffic takes the wire instead, which `inline.clear` reports.
+        let forwarding = self.engines.forwarding.borrow().clone();
+        let routed = ours.iter().filter(|service| !forwarding.inline.services.contains(&service.id));
+        for service in routed.filter(|service| service.body.transport_type != Transport::Tcp) {
             let target = status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
             let is_silent = self.engines.udp_silence(target) > UDP_SILENT && !self.health.has_only_reserve(target);
             let Some(peer) = peers.iter().find(|peer| peer.peer_id == target).filter(|_| is_silent) else { continue };
-            if !self.member.is_healthy(target) || self.engines.forwarding.borrow().unreachable.contains(&target) {
+            if !self.member.is_healthy(target) || forwarding.unreachable.contains(&target) {
                 continue;
             }
             let port = peer.body.as_ref().map(|body| body.data_ports).unwrap_or_default().iptun;
@@ -383,11 +386,19 @@ impl Doctor {
 
     /// Reports this agent's outgoing `auto` services that use `tcp` because UDP is throttled.
     fn throttle_checks(&self, status: &Status, ours: &[&Service]) -> Vec<Check> {
+        let forwarding = self.engines.forwarding.borrow().clone();
+        let inline = &forwarding.inline;
         let check = |service: &&Service| {
             let target = *status.targets.get(&service.id)?;
             let throttle = self.engines.choice_for(target)?.throttle?;
             let peer = peers::name_of(&self.store, target);
-            let cause = format!("{}, so service {} falls back to TCP", throttle.describe(&peer), service.body.name);
+            let effect = match inline.services.contains(&service.id) {
+                false => "falls back to TCP",
+                true if inline.carries_near(target) => "is slower than the wire",
+                // The traffic has moved to the wire, which is no fault.
+                true => return None,
+            };
+            let cause = format!("{}, so service {} {effect}", throttle.describe(&peer), service.body.name);
             let fix = format!(
                 "Check whether a firewall or a provider between this host and {peer} limits the rate of UDP or of each \
                  flow, which also slows the IP tunnel. `arctic perf {} --compare{}` measures both transports.",
@@ -563,9 +574,11 @@ fn limit_checks(ours: &[&Service], traffic: &Traffic) -> Vec<Check> {
                 "service {name} carries {mbps:.1} Mbit/s and is limited to {limit} Mbit/s, so its clients \
                      are slowed down"
             );
+            let update =
+                if service.body.automatic { "sites update".to_owned() } else { format!("services update {name}") };
             let fix = format!(
                 "Check which clients use the service with `arctic top`. If the limit is too low, change it \
-                     with `arctic services update {name} --bandwidth-limit RATE`."
+                     with `arctic {update} --bandwidth-limit RATE`."
             );
             Finding::new("service.limit", cause, fix)
         })

@@ -233,6 +233,11 @@ impl Gate {
         }
     }
 
+    /// Returns the way of a known flow, and whether a test that may change it is under way.
+    pub fn way_of(&self, flow: Flow) -> Option<(Way, bool)> {
+        self.flows.get(&flow).map(|entry| (entry.way, entry.test.is_some()))
+    }
+
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.timers.first().map(|(at, _)| *at)
     }

@@ -97,7 +97,10 @@ async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError
 
 async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
     let id = session.peer_id("peer", peer).await?;
-    let peer = session.send(ApiRequest::get(format!("/v1/peers/{id}")).probing()).await?;
+    let mut peer: Received<Peer> = session.send(ApiRequest::get(format!("/v1/peers/{id}")).probing()).await?;
+    if !session.view.is_structured() {
+        crate::cli::output::inline::put_into_words(&mut peer.json, peer.body.inline.as_ref());
+    }
     session.print_one(&PEER, peer)
 }
 

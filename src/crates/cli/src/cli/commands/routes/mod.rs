@@ -349,7 +349,11 @@ fn explain_text(response: &Received<Explanation>, is_at_terminal: bool) -> Strin
     let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
     let given = given.map(|(label, key)| (*label, output::plain(&response.json[*key])));
     let decisions = response.policy_decisions.iter().map(|decision| ("Policy", decision.clone()));
-    let mut out = output::labelled(given.chain(decisions));
+    let inline = response.inline.iter().flat_map(|traffic| {
+        let fix = traffic.fix.clone().map(|fix| ("Fix", fix));
+        [("Inline", output::inline::state_text(traffic))].into_iter().chain(fix)
+    });
+    let mut out = output::labelled(given.chain(inline).chain(decisions));
     let row = |c: &Candidate| {
         let json = json!(c);
         let cell = |key| Some(output::plain(&json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());

@@ -1,5 +1,6 @@
 //! `arctic status`: summarizes the agent and its cluster on one screen of 80 columns and 24 lines.
 
+mod inline;
 mod peers;
 
 use super::{hosts, pause};
@@ -15,7 +16,7 @@ use arctic_api_types::responses::{
     Check, CheckList, ClusterStatus, DATABASE_LOST, Finding, Host, Identity, JOIN_UNFINISHED, LicenseState,
     NO_PASS_YET, Peer, Readiness, ReadinessCheck, Service, key,
 };
-use arctic_core::model;
+use arctic_core::model::{self, InlineState};
 use arctic_node::is_advisory;
 use arctic_reconcile::PEER_UNREACHABLE;
 use serde_json::{Value, json};
@@ -111,6 +112,9 @@ impl Report {
         if let Some(cluster) = &self.cluster {
             object["converged"] = cluster.json[key!(ClusterStatus.converged)].clone();
             object["lock"] = cluster.json[key!(ClusterStatus.lock)].clone();
+        }
+        if let Some(inline) = inline::object(&self.members) {
+            object["inline"] = inline;
         }
         object
     }
@@ -243,8 +247,7 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     report.name = peers.iter().find(|p| p.is_local).map(|p| p.name.clone());
     let healthy = peers.iter().filter(|p| p.is_local || p.status == "healthy").count();
     report.peers = Some(Count { good: healthy, total: peers.len() });
-    let (paused, services): (Vec<_>, Vec<_>) =
-        session.services().await?.into_iter().partition(|s| s.paused == Some(true));
+    let (paused, services): (Vec<_>, Vec<_>) = session.services().await?.into_iter().partition(is_paused);
     report.paused_services = paused.len();
     if session.client.failover().is_none() {
         report.is_paused = pause::get(session).await?.paused;
@@ -289,9 +292,15 @@ fn problem_of(Service { name, state, conditions, .. }: &Service) -> Option<Strin
     }
 }
 
+/// The pause of either inline server stops the services of both.
+fn is_paused(service: &Service) -> bool {
+    service.paused == Some(true) || service.inline.as_ref().is_some_and(|traffic| traffic.is(InlineState::Paused))
+}
+
 /// A service whose peer is silent only over UDP may have fallen back to TCP, which only the message tells.
-fn carries_traffic(Service { state, conditions, .. }: &Service) -> bool {
+fn carries_traffic(Service { state, conditions, inline, .. }: &Service) -> bool {
     state == "active"
+        && !inline.as_ref().is_some_and(|traffic| traffic.is(InlineState::Failed))
         && conditions
             .iter()
             .all(|c| c.status != "failed" || (c.reason == PEER_UNREACHABLE && c.message.contains("over TCP")))
@@ -354,6 +363,7 @@ fn screen(report: &Report) -> String {
     let problem = problem.map(|text| wrapped_at(&text, LINE_MAX_CHARS - 10)).unwrap_or_default();
     let labels = std::iter::once("Problem").chain(std::iter::repeat(""));
     rows.splice(1..1, labels.zip(problem.iter().map(|line| line.trim_start().to_owned())));
+    rows.extend(std::iter::once("Inline").chain(std::iter::repeat("")).zip(inline::lines(&report.members)));
     let lines_left = WARNING_LINES_MAX.min(SCREEN_LINES.saturating_sub(rows.len() + 3));
     let out = output::labelled(rows);
     let findings = report.findings.iter().map(|Finding { cause, fix, .. }| {
