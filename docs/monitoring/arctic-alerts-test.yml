@@ -19,6 +19,25 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="ArcticPeerDown",alertstate="firing"})
         eval_time: 30m
         exp_samples: [{ labels: '{instance="faulty"}', value: 1 }]
+  - name: ArcticInlineFailed
+    interval: 1m
+    input_series:
+      - { series: 'arctic_inline_state{instance="faulty",state="failed"}', values: 1x30 }
+      - { series: 'arctic_inline_state{instance="sound",state="bypassed"}', values: 1x29 0 }
+      - { series: 'arctic_inline_state{instance="sound",state="failed"}', values: 0+0x29 1 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="ArcticInlineFailed",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{instance="faulty"}', value: 1 }]
+  - name: ArcticInlinePaused
+    interval: 1m
+    input_series:
+      - { series: 'arctic_inline_state{instance="faulty",state="paused"}', values: 1x30 }
+      - { series: 'arctic_inline_state{instance="sound",state="paused"}', values: 0+0x20 1x9 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="ArcticInlinePaused",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{instance="faulty"}', value: 1 }]
   - name: ArcticClientsRefused
     interval: 1m
     input_series:

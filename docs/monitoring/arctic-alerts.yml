@@ -17,6 +17,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach peer {{ $labels.name }}"
           fix: arctic peers get {{ $labels.name }}
+      - alert: ArcticInlineFailed
+        # A server that is near, or has a direct route, uses the wire on purpose. Its state is "bypassed".
+        expr: arctic_inline_state{state=~"failed|starting"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Traffic between {{ $labels.instance }} and {{ $labels.name }} travels in clear, without Arctic"
+          fix: arctic status
+      - alert: ArcticInlinePaused
+        expr: arctic_inline_state{state="paused"} == 1
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "Traffic between {{ $labels.instance }} and {{ $labels.name }} is paused, and travels in clear"
+          fix: arctic status
       - alert: ArcticClientsRefused
         expr: increase(arctic_service_refusals_total[5m]) > 10
         for: 5m

@@ -15,6 +15,8 @@ use netns_tests::world::{DEADLINE, PRODUCT, wait};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 81;
+/// Only inline servers have the metrics whose names begin with this.
+const INLINE_METRICS: &str = "arctic_inline_";
 
 fn documents() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/monitoring")
@@ -55,6 +57,57 @@ fn ask(host: &Host, query: &str) -> Result<()> {
     Ok(())
 }
 
+fn lint_metrics(host: &Host) {
+    let (_, page) = http_get(host, ([127, 0, 0, 1], API_PORT).into(), "/metrics").unwrap();
+    let mut lint = host.command(program("promtool"));
+    lint.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut lint = lint.spawn().unwrap();
+    lint.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
+    let lint = lint.wait_with_output().unwrap();
+    let said = [lint.stdout, lint.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    assert!(lint.status.success() && said.is_empty(), "{said}");
+}
+
+/// Starts a Prometheus that scrapes every member through `host`, until the result is dropped.
+fn start_prometheus(host: &Host, scratch: &Path) -> impl Sized + use<> {
+    let directory = scratch.join("prometheus");
+    fs::create_dir(&directory).unwrap();
+    let config = format!(
+        "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: ['{}']\nscrape_configs:\n  \
+         - job_name: arctic\n    http_sd_configs: [{{ url: 'http://127.0.0.1:{API_PORT}/metrics/targets' }}]\n",
+        documents().join("arctic-alerts.yml").display()
+    );
+    fs::write(directory.join("prometheus.yml"), config).unwrap();
+
+    let mut prometheus = host.command(program("prometheus"));
+    prometheus.arg(format!("--config.file={}", directory.join("prometheus.yml").display()));
+    prometheus.arg(format!("--storage.tsdb.path={}", directory.join("data").display()));
+    prometheus.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
+    host.spawn(prometheus).unwrap()
+}
+
+// accepts: 128-1
+#[test]
+#[ignore = "needs Prometheus: scripts/monitoring-check"]
+fn the_queries_about_inline_servers_have_data_and_an_alert_follows_a_stopped_agent() {
+    require!(PRODUCT);
+    let mut way = crate::inline::inline_pair();
+    let london = crate::inline::host(&way, "london");
+    lint_metrics(&london);
+    let scratch = tempfile::tempdir().unwrap();
+    let _prometheus = start_prometheus(&london, scratch.path());
+
+    let queries = Vec::from_iter(queries().into_iter().filter(|query| query.contains(INLINE_METRICS)));
+    assert!(!queries.is_empty());
+    for query in &queries {
+        wait(query, DEADLINE, || ask(&london, query));
+    }
+
+    way.agent("tokyo").process().stop(DEADLINE).unwrap();
+    let alert = r#"ALERTS{alertname="ArcticInlineFailed", instance="london", name="tokyo"}"#;
+    wait("an alert", DEADLINE, || ask(&london, alert));
+}
+
 #[test]
 #[ignore = "needs Prometheus: scripts/monitoring-check"]
 fn every_query_has_data_and_metric_names_pass_promtool() {
@@ -68,29 +121,9 @@ fn every_query_has_data_and_metric_names_pass_promtool() {
     operator.ok(&["uplinks", "add", UPLINKS[1], "--role", "backup", "--allowance", "1GB"]).unwrap();
     world.wait_until_carried(DEADLINE);
 
-    let (_, page) = http_get(london, ([127, 0, 0, 1], API_PORT).into(), "/metrics").unwrap();
-    let mut lint = london.command(program("promtool"));
-    lint.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut lint = lint.spawn().unwrap();
-    lint.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
-    let lint = lint.wait_with_output().unwrap();
-    let said = [lint.stdout, lint.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-    assert!(lint.status.success() && said.is_empty(), "{said}");
-
-    let directory = world.sites.lab.scratch().join("prometheus");
-    fs::create_dir(&directory).unwrap();
-    let config = format!(
-        "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: ['{}']\nscrape_configs:\n  \
-         - job_name: arctic\n    http_sd_configs: [{{ url: 'http://127.0.0.1:{API_PORT}/metrics/targets' }}]\n",
-        documents().join("arctic-alerts.yml").display()
-    );
-    fs::write(directory.join("prometheus.yml"), config).unwrap();
-    let mut prometheus = tokyo.command(program("prometheus"));
-    prometheus.arg(format!("--config.file={}", directory.join("prometheus.yml").display()));
-    prometheus.arg(format!("--storage.tsdb.path={}", directory.join("data").display()));
-    prometheus.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
-    let _prometheus = tokyo.spawn(prometheus).unwrap();
-    let queries = queries();
+    lint_metrics(london);
+    let _prometheus = start_prometheus(tokyo, world.sites.lab.scratch());
+    let queries = Vec::from_iter(queries().into_iter().filter(|query| !query.contains(INLINE_METRICS)));
     for query in &queries {
         wait(query, DEADLINE, || {
             world.wait_until_carried(DEADLINE);

@@ -207,7 +207,7 @@ impl Inline {
         let running = lock(&self.running).clone();
         match running.and_then(|running| lock(&running.admission).gate.way_of(flow)) {
             None => Gated::Unseen,
-            Some((_, true)) => Gated::Testing,
+            Some((_, true) | (Way::Undecided, _)) => Gated::Testing,
             Some((Way::Session, false)) => Gated::Carried,
             Some((Way::Wire, false)) => Gated::OnWire,
         }
