@@ -212,7 +212,7 @@ class World:
         """Makes london and tokyo inline servers, and opens connections that travel between them as packets."""
         self.found_cluster("--inline")
         self.join("tokyo", "tokyo", "--inline")
-        self.cli("london", "sites", "update", "--no-short-cut")
+        self.cli("london", "sites", "update", "--no-short-cut", "--carry-near")
         self.wait_until_carried()
         server = HOSTS["tokyo"]
         self.spawn("tokyo", sys.executable, "-c", ECHO_SERVER, stdout=subprocess.PIPE).stdout.readline()

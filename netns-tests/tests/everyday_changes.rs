@@ -13,6 +13,10 @@ const SILENCE_NOTICED: Duration = Duration::from_secs(90);
 
 /// Runs the command that `peers invite` prints on london, and returns its warnings.
 fn join_as_printed(way: &Way, cli: &Cli, flag: &str) -> String {
+    // The servers of the lab are near each other, so they would otherwise prefer the wire.
+    if flag.starts_with("--inline") {
+        way.shell("london").ok(&["sites", "update", "--carry-near"]).unwrap();
+    }
     let printed = way.shell("london").ok(&["peers", "invite"]).unwrap();
     assert!(printed.starts_with(&format!("arctic up {flag}--join inv_")), "{printed}");
     let arguments = Vec::from_iter(printed.split_whitespace().skip(1).chain(["--name", "tokyo"]));
