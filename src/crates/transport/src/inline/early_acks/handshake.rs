@@ -1,7 +1,7 @@
 //! Learns from a connection's handshake and its later segments whether it may get early ACKs.
 
 use super::{stream::SCALE_MAX, view::View};
-use crate::inline::segment::{ACK, Announced, RST, SYN, Segment, Seq};
+use crate::inline::segment::{ACK, Announced, Head, RST, SYN, Segment, Seq};
 use arctic_core::model::{Doubt, Mono};
 use std::time::Duration;
 
@@ -32,7 +32,32 @@ enum Distance {
     Unknown,
     /// The local end was shown everything before this sequence number at this time.
     Asked(Seq, Mono),
+    /// It was first shown this timestamp at this time. A sender that was slow in its handshake thus gets further chances.
+    Stamped(Seq, Mono),
     Near,
+}
+
+impl Distance {
+    fn after_leaving(self, now: Mono, head: &Head) -> Self {
+        let is_prompt = |at| now.saturating_since(at) <= NEAR;
+        let is_near = match self {
+            _ if INITIAL_HOP_LIMITS.contains(&head.hop_limit) => true,
+            Self::Asked(end, at) => head.ack == end && is_prompt(at),
+            Self::Stamped(stamp, at) => head.stamps.is_some_and(|stamps| stamps.echo == stamp) && is_prompt(at),
+            Self::Unknown | Self::Near => false,
+        };
+        if is_near { Self::Near } else { self }
+    }
+
+    fn after_arriving(self, now: Mono, segment: &Segment<'_>) -> Self {
+        match (self, segment.head.stamps) {
+            (Self::Near, _) => self,
+            _ if !segment.is_bare_ack() => Self::Asked(segment.end(), now),
+            (Self::Stamped(known, _), Some(stamps)) if known == stamps.own => self,
+            (_, Some(stamps)) => Self::Stamped(stamps.own, now),
+            (_, None) => self,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -74,14 +99,9 @@ impl Handshake {
         }
         self.is_unusual |= segment.is_unusual;
 
-        self.distance = match self.distance {
-            Distance::Near => Distance::Near,
-            _ if is_leaving && INITIAL_HOP_LIMITS.contains(&head.hop_limit) => Distance::Near,
-            Distance::Asked(end, at) if is_leaving && head.ack == end && now.saturating_since(at) <= NEAR => {
-                Distance::Near
-            }
-            _ if !is_leaving && !segment.is_bare_ack() => Distance::Asked(segment.end(), now),
-            known => known,
+        self.distance = match is_leaving {
+            true => self.distance.after_leaving(now, head),
+            false => self.distance.after_arriving(now, segment),
         };
     }
 
@@ -116,5 +136,27 @@ impl Handshake {
             sender.window >>= sender.scale;
         }
         self.is_unusual |= !segment.data.is_empty();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inline::segment::Stamps;
+
+    #[test]
+    fn an_end_is_near_once_it_echoes_a_timestamp_promptly() {
+        let with_stamps = |own, echo| Head {
+            flags: ACK,
+            hop_limit: 63,
+            stamps: Some(Stamps { own: Seq(own), echo: Seq(echo) }),
+            ..Head::default()
+        };
+        let start = Mono::default();
+        let shown = Distance::Unknown.after_arriving(start, &Segment::new(with_stamps(7, 0), &[]));
+
+        for (echo, delay, is_near) in [(7, NEAR, true), (6, NEAR, false), (7, 2 * NEAR, false)] {
+            assert_eq!(shown.after_leaving(start + delay, &with_stamps(0, echo)) == Distance::Near, is_near);
+        }
     }
 }
