@@ -132,6 +132,7 @@ pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 }
 
 /// Splits a datagram into netlink messages. It stops at the first malformed message.
+#[allow(unreachable_pub, reason = "a feature for tests exports it")]
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     std::iter::from_fn(move || {
         let u32_at = |at: usize| Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?));

@@ -94,6 +94,7 @@ pub(crate) fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> 
 
 /// Creates a new peer ID and signing key, and writes them to `peer.key` in `data_dir` with mode 0600 before returning
 /// them.
+#[allow(unreachable_pub, reason = "a feature for tests exports it")]
 pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, IdentityError> {
     let identity = generate(now, rng);
     adopt(data_dir, &identity).map(|()| identity)

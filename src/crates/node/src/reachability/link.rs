@@ -1,5 +1,6 @@
 //! One peer's link: its state machine, and the channels that the state machine refers to.
 
+#[allow(unreachable_pub, reason = "a feature for tests exports it")]
 pub use arctic_cluster::link::Need;
 
 use super::{channel::Channel, path_events::PathEvents, peer_client::RequestError};
