@@ -8,7 +8,6 @@ use super::{
     streams::{READY_FOR, Ready, write_start},
 };
 use crate::{
-    buffers::{READ_BYTES, with_plain},
     session::KcpStream,
     shaper::SendQuota,
     stats::Refusal,
@@ -26,6 +25,7 @@ use arctic_transport::inline::{
     early_acks::{Conditions, Connection, OPENING_BYTES, Violation},
     segment::{Head, RST, Seq},
 };
+use bytes::BufMut;
 use std::{
     future::poll_fn,
     io,
@@ -51,7 +51,9 @@ const SILENT_AFTER: Duration = Duration::from_millis(1500);
 const TRUSTED_FOR: Duration = Duration::from_secs(3);
 
 /// How often a task reads its peer's stream before other tasks have their turn.
-const ROUNDS: usize = 4;
+const ROUNDS: usize = 16;
+/// The reports of progress are small and few.
+const PROGRESS_READ_BYTES: usize = 256;
 
 /// The stream of the peer's burst.
 pub(super) struct Incoming {
@@ -226,22 +228,20 @@ fn poll_quota(quota: &mut Option<SendQuota>, cx: &mut Context<'_>) -> Poll<usize
 }
 
 /// Reads at most `wanted` bytes. The other agent never ends a stream of a burst cleanly, but drops it.
-fn poll_read<T>(
-    stream: &mut KcpStream,
-    cx: &mut Context<'_>,
-    wanted: usize,
-    take: impl FnOnce(&[u8]) -> T,
-) -> Poll<io::Result<T>> {
-    with_plain(|plain| match ready!(stream.poll_receive(cx, wanted.min(READ_BYTES), plain))? {
-        0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-        bytes => Poll::Ready(Ok(take(&plain[..bytes]))),
+fn poll_read(stream: &KcpStream, cx: &mut Context<'_>, wanted: usize, out: impl BufMut) -> Poll<io::Result<usize>> {
+    Poll::Ready(match ready!(stream.poll_append(cx, wanted, out))? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        bytes => Ok(bytes),
     })
 }
 
 impl Outgoing {
     /// Is ready only once the stream has failed.
     fn poll(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
-        while poll_read(&mut self.stream, cx, READ_BYTES, |bytes| connection.handle_progress(now, bytes))?.is_ready() {}
+        let mut progress = [0; PROGRESS_READ_BYTES];
+        while let Poll::Ready(bytes) = poll_read(&self.stream, cx, progress.len(), &mut progress[..])? {
+            connection.handle_progress(now, &progress[..bytes]);
+        }
 
         while let Some(unwritten) = connection.unwritten() {
             let allowed = ready!(poll_quota(&mut self.quota, cx)).min(unwritten.len());
@@ -257,12 +257,10 @@ impl Incoming {
     /// Reads once. Is ready if that has brought anything.
     fn poll_read(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
         let allowed = ready!(poll_quota(&mut self.quota, cx));
-        let quota = &mut self.quota;
-        let taken = ready!(poll_read(&mut self.stream, cx, allowed, |bytes| {
-            quota.iter_mut().for_each(|quota| quota.consume(bytes.len()));
-            connection.handle_stream(now, bytes)
-        }))?;
-        Poll::Ready(taken.map_err(io::Error::other))
+        let buffer = connection.stream_buffer().ok_or(io::ErrorKind::NotConnected)?;
+        let bytes = ready!(poll_read(&self.stream, cx, allowed.min(buffer.capacity() - buffer.len()), buffer))?;
+        self.quota.iter_mut().for_each(|quota| quota.consume(bytes));
+        Poll::Ready(connection.handle_stream(now, &[]).map_err(io::Error::other))
     }
 
     fn write_progress(&mut self, cx: &mut Context<'_>, connection: &mut Connection) -> io::Result<()> {

@@ -12,6 +12,7 @@ use arctic_transport::{
     packet::frame::{End, StreamId},
     session::Handle,
 };
+use bytes::BufMut;
 use std::{
     future::poll_fn,
     io,
@@ -79,8 +80,8 @@ impl View {
         }
     }
 
-    fn poll_read(&self, cx: &mut Context<'_>, mut out: &mut [u8]) -> Poll<io::Result<usize>> {
-        let read = |session: &mut Multiplexer, now| session.read(now, self.stream, out.len(), &mut out);
+    fn poll_read(&self, cx: &mut Context<'_>, wanted: usize, mut out: impl BufMut) -> Poll<io::Result<usize>> {
+        let read = |session: &mut Multiplexer, now| session.read(now, self.stream, wanted, &mut out);
         Poll::Ready(match ready!(self.with(cx, Interest::Read, read))? {
             Progress::Moved(n) => Ok(n),
             Progress::Ended(End::Finished) => Ok(0),
@@ -127,6 +128,11 @@ impl KcpStream {
         is_current && self.view.with_session(|session| session.streams.is_reset(self.view.stream)) == Some(false)
     }
 
+    /// Appends at most `wanted` bytes to a buffer, and returns their number.
+    pub(crate) fn poll_append(&self, cx: &mut Context<'_>, wanted: usize, out: impl BufMut) -> Poll<io::Result<usize>> {
+        self.view.poll_read(cx, wanted, out)
+    }
+
     pub(crate) fn keep_off_metered_paths(&self) {
         self.view.with_session(|session| session.streams.avoid_metered(self.view.stream));
     }
@@ -153,7 +159,7 @@ impl Carrier for KcpStream {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
-        self.view.poll_read(cx, &mut out[..wanted])
+        self.view.poll_read(cx, wanted, out)
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
@@ -202,7 +208,7 @@ impl Carrier for KcpStream {
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_plain(|plain| {
-            while let Ok(1..) = ready!(self.view.poll_read(cx, &mut plain[..READ_BYTES])) {}
+            while let Ok(1..) = ready!(self.view.poll_read(cx, READ_BYTES, &mut *plain)) {}
             Poll::Ready(())
         })
     }

@@ -14,6 +14,8 @@ use std::{collections::VecDeque, time::Duration};
 
 /// The stream is read only while less than this waits for the window. The rest stays in the stream, whose flow control holds it.
 const WAITING_MAX_BYTES: usize = 64 << 10;
+/// Small records are read together, in this many bytes.
+const READ_MIN_BYTES: usize = 16 << 10;
 /// The bounds of the bytes in flight to the local end. A loss halves the limit.
 const FLIGHT_MAX_BYTES: usize = 512 << 10;
 const FLIGHT_MIN_BYTES: usize = 4 << 10;
@@ -97,6 +99,15 @@ impl Feeding {
 
     pub(super) fn wants_more(&self) -> bool {
         self.end.beyond(self.fed) < WAITING_MAX_BYTES && self.records_bytes < 2 * FLIGHT_MAX_BYTES
+    }
+
+    /// Returns the buffer for the stream's next bytes. Its capacity ends with a large record, which thus never has to move.
+    pub(super) fn buffer(&mut self) -> &mut BytesMut {
+        let missing = Record::bytes_after(&self.arrived);
+        if self.arrived.capacity() - self.arrived.len() < missing {
+            self.arrived.reserve(missing.max(READ_MIN_BYTES));
+        }
+        &mut self.arrived
     }
 
     pub(super) fn handle_stream(&mut self, now: Mono, bytes: &[u8], view: &mut View) -> Result<(), Violation> {

@@ -30,6 +30,7 @@ use arctic_core::{
     model::{Doubt, Mono},
     wire::inline::{Notice, Pin},
 };
+use bytes::BytesMut;
 use feeding::Feeding;
 use handshake::Handshake;
 use resetting::Resetting;
@@ -483,6 +484,12 @@ impl Connection {
         self.feeding.as_ref().is_some_and(|feeding| feeding.wants_more())
     }
 
+    /// Returns a buffer into whose spare capacity the stream may be read, which saves a copy. [`Self::handle_stream`] must follow.
+    pub fn stream_buffer(&mut self) -> Option<&mut BytesMut> {
+        self.feeding.as_mut().map(|feeding| feeding.buffer())
+    }
+
+    /// Handles what has been added to the buffer, and then these further bytes of the stream.
     pub fn handle_stream(&mut self, now: Mono, bytes: &[u8]) -> Result<(), Violation> {
         self.feeding.as_mut().map_or(Ok(()), |feeding| feeding.handle_stream(now, bytes, &mut self.view))
     }

@@ -78,6 +78,12 @@ impl Record {
         Self::decode(out.into())
     }
 
+    /// Returns how much follows the start of a record, up to the end of the next record's head.
+    pub(super) fn bytes_after(start: &[u8]) -> usize {
+        let data_bytes = start.first_chunk().map_or(0, |length| usize::from(u16::from_be_bytes(*length)));
+        (2 * Self::HEAD_BYTES + data_bytes).saturating_sub(start.len())
+    }
+
     /// Removes the first record from what has arrived, if that is complete.
     pub(super) fn split_from(arrived: &mut BytesMut) -> Option<Self> {
         let bytes = Self::HEAD_BYTES + usize::from(u16::from_be_bytes(*arrived.first_chunk()?));
