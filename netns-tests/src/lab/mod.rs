@@ -19,7 +19,7 @@ pub use capture::{Capture, contains, ipv4_packets};
 pub(crate) use capture::{listen, lost};
 pub use host::Host;
 pub use netns::NetNs;
-pub use process::{Process, processor_time, resident_kib};
+pub use process::{Process, anonymous_kib, processor_time, resident_kib};
 
 /// The maximum length of a host name. Interfaces are named `to-<host>` and `wan-<host>`, and Linux allows 15 bytes for
 /// an interface name.

@@ -140,10 +140,16 @@ pub fn processor_time(processes: &[u32]) -> Result<Duration> {
 
 /// Returns the total resident memory of these processes.
 pub fn resident_kib(processes: &[u32]) -> Result<u64> {
-    let of = |process| -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        Ok(kib.context("the process's status file has no VmRSS")?.parse()?)
-    };
-    processes.iter().map(of).sum()
+    processes.iter().map(|process| status_kib(*process, "VmRSS:")).sum()
+}
+
+/// Returns the resident memory of a process without the pages of files, which the kernel can reclaim.
+pub fn anonymous_kib(process: u32) -> Result<u64> {
+    status_kib(process, "RssAnon:")
+}
+
+fn status_kib(process: u32, label: &str) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{process}/status"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().next());
+    Ok(kib.with_context(|| format!("the process's status file has no line {label}"))?.parse()?)
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use netns_tests::bulk;
-use netns_tests::lab::{Host, Lab, processor_time};
+use netns_tests::lab::{Host, Lab, anonymous_kib, processor_time};
 use netns_tests::servers::{PUBLISHED_PORT, Servers, add_container};
 use netns_tests::topology::{CLIENT, Profile, SERVER, TwoSites};
 use netns_tests::world::BULK_PORT;
@@ -38,6 +38,7 @@ const COSTED_BYTES: u64 = 1_000_000_000;
 /// 0.7.0 proxies only the first 2,000 of a quick series of connections.
 const NEW_CONNECTIONS: u32 = 500;
 const IDLE_CONNECTIONS: usize = 15_000;
+const IDLE_MEMORY: &str = "anonymous MiB of the larger agent beside 15,000 idle connections";
 const IDLE_MIB_MAX: f64 = 50.0;
 
 pub(crate) fn compare_times(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
@@ -149,8 +150,16 @@ pub(crate) fn compare_costs(plan: &Plan, earlier: &Path, verdicts: &mut Verdicts
         }
     }
     drop(pairs);
-    let own = Servers::start(TwoSites::build_with(Lab::new("bench")?, Profile::CLEAN, 1, true)?, "--inline", None)?;
-    verdicts.at_most("MiB of an agent beside 15,000 idle connections", Some(memory_when_idle(own)?), IDLE_MIB_MAX);
+
+    let [own, control] = start_both(Profile::CLEAN)?.map(memory_when_idle);
+    let [own, control] = [own?, control?];
+    for (figure, [own, control]) in [
+        (IDLE_MEMORY, [own.anonymous_mib, control.anonymous_mib]),
+        ("resident MiB of the same, mean of both agents", [own.resident_mib, control.resident_mib]),
+    ] {
+        table::print_row(figure, [format!("{own:.1}"), format!("{control:.1}"), format!("{:.2}", own / control)]);
+    }
+    verdicts.at_most(IDLE_MEMORY, Some(own.anonymous_mib), IDLE_MIB_MAX);
     Ok(())
 }
 
@@ -195,7 +204,12 @@ fn compare_connections(pairs: &mut [Servers; 2], plan: &Plan) -> Result<Compared
     Ok(compared)
 }
 
-fn memory_when_idle(mut servers: Servers) -> Result<f64> {
+struct Memory {
+    anonymous_mib: f64,
+    resident_mib: f64,
+}
+
+fn memory_when_idle(mut servers: Servers) -> Result<Memory> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
 
@@ -206,5 +220,7 @@ fn memory_when_idle(mut servers: Servers) -> Result<f64> {
     let address = listener.local_addr()?;
     let open = || (0..IDLE_CONNECTIONS).map(|_| TcpStream::connect(address)).collect::<Result<Vec<_>, _>>();
     let _connections = servers.host(0).run(open)?;
-    memory_mib(&mut servers)
+
+    let [client, server] = servers.processes().map(anonymous_kib);
+    Ok(Memory { anonymous_mib: client?.max(server?) as f64 / 1024.0, resident_mib: memory_mib(&mut servers)? })
 }
