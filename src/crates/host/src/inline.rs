@@ -98,6 +98,9 @@ pub enum Gated {
     /// The peer has yet to say whether its probe has arrived.
     Testing,
     Carried,
+    /// The peer has said that its probes do not arrive.
+    Blocked,
+    /// It has taken the wire for another reason, such as a silent peer.
     OnWire,
 }
 

@@ -205,10 +205,13 @@ impl Flows {
 impl Inline {
     pub(crate) fn gated(&self, flow: Flow) -> Gated {
         let running = lock(&self.running).clone();
-        match running.and_then(|running| lock(&running.admission).gate.way_of(flow)) {
+        let Some(running) = running else { return Gated::Unseen };
+        let gate = &lock(&running.admission).gate;
+        match gate.way_of(flow) {
             None => Gated::Unseen,
             Some((_, true) | (Way::Undecided, _)) => Gated::Testing,
             Some((Way::Session, false)) => Gated::Carried,
+            Some((Way::Wire, false)) if gate.is_blocked(flow) => Gated::Blocked,
             Some((Way::Wire, false)) => Gated::OnWire,
         }
     }

@@ -3,7 +3,7 @@
 //! The client's socket alone cannot tell who has dropped or rejected its packets. The gate knows whether they have left this
 //! host, and whether the wire has passed their probe to the peer.
 
-use super::{BY_FIREWALL, Refusal, Test, own_address_towards};
+use super::{BY_FIREWALL, Refusal, Test, invalid, own_address_towards};
 use arctic_api_types::responses::PROVIDER_FIREWALL;
 use arctic_core::{
     model::{InlineState, Refused},
@@ -36,10 +36,9 @@ impl Test<'_> {
             .map_or_else(|| packet.peer.to_string(), |row| row.display_name());
         self.target = Some(packet.peer);
         if !packet.is_leaving {
-            let refusal =
-                Refusal::new("route", None, format!("the client is on {name}, so this host cannot send its packets"));
-            self.outcome.refusal = Some(refusal.advising(format!("Run the test on {name}.")));
-            return Ok(());
+            return Err(invalid(format!(
+                "the client is on {name}, so this host cannot send its packets; run the test there"
+            )));
         }
         // A sound pair may prefer the wire, and then the wire is what its programs use.
         if let Some(cause) = packet.traffic.cause.as_ref().filter(|_| packet.traffic.state() != InlineState::Bypassed) {
@@ -106,14 +105,14 @@ impl Test<'_> {
                     let refusal = Refusal::new("firewall", Some(BY_FIREWALL), "the packets did not leave this host");
                     Some(refusal.advising(format!("Allow outgoing traffic to {port} in the firewall of this host.")))
                 }
-                (Gated::OnWire, Err(_)) => {
+                (Gated::Blocked, Err(_)) => {
                     let message = format!("{name} is reachable, but packets for {port} do not arrive there");
                     let refusal = Refusal::new("path", Some(PROVIDER_FIREWALL), message);
                     Some(refusal.advising(format!(
                         "Open {port} in the provider's firewall, such as the security group of {name}."
                     )))
                 }
-                (Gated::Testing, Err(_)) => {
+                (Gated::Testing | Gated::OnWire, Err(_)) => {
                     Some(Refusal::new("path", None, format!("the agent of {name} has stopped responding")))
                 }
             };

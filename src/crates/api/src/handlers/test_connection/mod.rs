@@ -232,7 +232,8 @@ impl<'a> Test<'a> {
         let probes = &r.node().diagnostics().probes;
         let client = SocketAddr::new(source, probes.next_port());
         let mut test = Self { r, protocol, client, dest, route, target, outcome: Outcome::default(), took: None };
-        if let Some(packet) = inline {
+        // A hub that passes another member's test on must not connect from its own address for that member.
+        if let Some(packet) = inline.filter(|_| hubs_left == HUBS_MAX) {
             test.run_inline(&packet).await?;
             return Ok(test);
         }

@@ -4,7 +4,7 @@ use crate::cli::{
     args::{Globals, SitesCommand},
     client::{ApiRequest, Received, given_options, list_of},
     errors::CliError,
-    output::{self, Column, Noun, View, cell_plain},
+    output::{self, Column, Noun, View, cell_plain, visible},
     session::CliSession,
 };
 use arctic_api_types::responses::{Offer, Site, SiteList, key};
@@ -25,7 +25,11 @@ const OFFER: Noun<Received<Offer>> = Noun::of_response(&[
 
 /// An offer that this host does not take is no concern if a manual route carries its traffic.
 fn cell_status(offer: &Received<Offer>, key: &'static str, view: &View) -> String {
-    if offer.manual_service.is_some() { "manual".to_owned() } else { cell_plain(offer, key, view) }
+    match &offer.inline {
+        _ if offer.manual_service.is_some() => "manual".to_owned(),
+        Some(traffic) if traffic.reason.is_some() => visible(&traffic.state),
+        _ => cell_plain(offer, key, view),
+    }
 }
 
 fn cell_reason(offer: &Received<Offer>, key: &'static str, view: &View) -> String {

@@ -259,7 +259,7 @@ impl Gate {
             round_trip,
             copies,
         }));
-        entry.tested_at = Some(now);
+        (entry.tested_at, entry.is_missed) = (Some(now), false);
         self.timers.insert((due_at, flow));
         true
     }
@@ -334,6 +334,7 @@ impl Gate {
                 let test = entry.test.as_mut().filter(|test| !is_within(test.refused_at, now, TRY_INTERVAL / 4));
                 let Some(test) = test else { return };
                 (test.refusals, test.refused_at) = (test.refusals + 1, Some(now));
+                entry.is_missed = true;
                 if test.refusals >= REFUSALS_MAX {
                     self.fail(flow);
                 }

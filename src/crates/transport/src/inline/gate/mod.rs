@@ -111,6 +111,8 @@ struct Entry {
     is_own: bool,
     /// Whether a new process of the peer has asked for a probe. That gives the peer's datagrams no right to pass as replies.
     is_unknown_to_peer: bool,
+    /// Whether the peer has said of a probe of the last test that it is missing.
+    is_missed: bool,
     used_at: Mono,
     /// When the last packet has left, and when the last one has arrived.
     sent_at: Option<Mono>,
@@ -172,6 +174,7 @@ impl Entry {
             way,
             is_own: false,
             is_unknown_to_peer: false,
+            is_missed: false,
             used_at: now,
             sent_at: None,
             received_at: None,
@@ -236,6 +239,11 @@ impl Gate {
     /// Returns the way of a known flow, and whether a test that may change it is under way.
     pub fn way_of(&self, flow: Flow) -> Option<(Way, bool)> {
         self.flows.get(&flow).map(|entry| (entry.way, entry.test.is_some()))
+    }
+
+    /// Returns whether a flow is on the wire because its probes do not reach a peer that responds.
+    pub fn is_blocked(&self, flow: Flow) -> bool {
+        self.flows.get(&flow).is_some_and(|entry| entry.way == Way::Wire && entry.is_missed)
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {

@@ -187,6 +187,23 @@ fn a_flow_that_the_wire_stops_is_left_to_it_after_a_few_probes() {
     }
 }
 
+// accepts: 128-1
+#[test]
+fn a_flow_counts_as_blocked_only_if_the_peer_has_missed_its_probes() {
+    for is_peer_alive in [true, false] {
+        let mut pair = Pair::new([false, true]);
+        pair.send(CLIENT, &datagram(CLIENT));
+        let flow = *pair.gates[CLIENT].flows.keys().next().unwrap();
+        match is_peer_alive {
+            true => pair.run(SECOND),
+            false => pair.gates[CLIENT].handle_timeout(pair.now + 10 * SECOND),
+        }
+
+        assert_eq!(pair.gates[CLIENT].way_of(flow), Some((Way::Wire, false)));
+        assert_eq!(pair.gates[CLIENT].is_blocked(flow), is_peer_alive);
+    }
+}
+
 #[test]
 fn lost_probes_send_nothing_in_clear() {
     for first in [datagram(CLIENT), segment(CLIENT, true, false)] {

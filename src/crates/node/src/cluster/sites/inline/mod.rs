@@ -109,6 +109,7 @@ impl Sites {
             status.unproven.iter().map(|(peer, (protocol, to))| unproven_flow(&judge.name(*peer), *protocol, *to));
         let mut report = InlineReport {
             is_inline: settings.is_some(),
+            carries_near: judge.carries_near,
             own: settings.iter().flat_map(|settings| settings.offered()).collect(),
             names: members.iter().map(|member| (member.peer_id, member.display_name())).collect_map(),
             faults: status.faults.clone().unwrap_or_default(),

@@ -56,6 +56,7 @@ impl InlineTraffic {
 #[derive(Default)]
 pub struct InlineReport {
     pub(super) is_inline: bool,
+    pub(super) carries_near: bool,
     pub(super) own: Vec<IpAddr>,
     pub(super) names: BTreeMap<PeerId, String>,
     /// What keeps this host from carrying anything.
@@ -110,13 +111,18 @@ impl InlineReport {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let is_well = |traffic: &InlineTraffic| matches!(traffic.weight(), None | Some(Weight::Intended));
         let well = self.addresses.iter().filter(|(_, traffic)| is_well(traffic));
-        let served = BTreeSet::from_iter(well.map(|((peer, _), _)| *peer));
+        let served = BTreeSet::from_iter(well.map(|((peer, address), _)| (*peer, address.is_ipv4())));
+        // Whoever wants the encryption must hear of a whole family that both servers have, and that travels in clear.
+        let is_served = |peer, is_ipv4| {
+            let is_wanted = self.carries_near && self.own.iter().any(|own| own.is_ipv4() == is_ipv4);
+            served.contains(&(peer, is_ipv4)) || (!is_wanted && served.contains(&(peer, !is_ipv4)))
+        };
 
         let mut grouped = BTreeMap::<_, Vec<String>>::new();
         for ((peer, address), traffic) in &self.addresses {
             let counts = |cause: &&Cause| match cause.weight {
                 Weight::Paused | Weight::Problem => true,
-                Weight::Minor => !served.contains(peer),
+                Weight::Minor => !is_served(*peer, address.is_ipv4()),
                 Weight::Intended | Weight::Transient => false,
             };
             if let Some(Cause { reason, fix, .. }) = traffic.cause.as_ref().filter(counts) {
@@ -159,11 +165,16 @@ impl InlineReport {
         seen.sort_by_key(|seen| seen.offer);
     }
 
-    /// Returns the events for the traffic that has moved between Arctic and the wire.
+    /// Returns the events for the traffic that has moved between Arctic and the wire, or has failed without having been carried.
     pub(super) fn changes_since(&self, earlier: &Self) -> Vec<NewEvent> {
         let now = self.carried();
         let mut grouped = BTreeMap::<_, Vec<IpAddr>>::new();
-        for offer in earlier.carried().symmetric_difference(&now) {
+        let has_failed =
+            |report: &Self, peer| report.of_peer(peer).map(InlineTraffic::state) == Some(InlineState::Failed);
+        let mut changed = &earlier.carried() ^ &now;
+        changed
+            .extend(self.addresses.keys().filter(|(peer, _)| has_failed(self, *peer) && !has_failed(earlier, *peer)));
+        for offer in &changed {
             let cause = self.addresses.get(offer).and_then(|traffic| traffic.cause.as_ref());
             let reason = cause.map_or("it is no longer offered inline", |cause| &cause.reason);
             grouped.entry((offer.0, Some(reason).filter(|_| !now.contains(offer)))).or_default().push(offer.1);
@@ -208,6 +219,28 @@ mod tests {
             let Some(cause) = &traffic.cause else { continue };
             let is_reported = report.findings().iter().any(|finding| finding.cause.ends_with(&cause.reason));
             assert_eq!(is_reported, matches!(traffic.state(), InlineState::Failed | InlineState::Paused), "{pair:?}");
+        }
+    }
+
+    // accepts: 128-1
+    #[test]
+    fn a_peer_that_was_never_carried_fails_with_one_event() {
+        let starting = following(&InlineReport::default(), 1, &[Some(Weight::Transient)]);
+        let failed = following(&starting, 2, &[Some(Weight::Problem)]);
+
+        assert!(matches!(failed.changes_since(&starting)[..], [NewEvent::InlineInClear(_)]));
+        assert!(following(&failed, 3, &[Some(Weight::Minor)]).changes_since(&failed).is_empty());
+    }
+
+    // accepts: 127-2
+    #[test]
+    fn a_family_in_clear_is_reported_to_those_who_want_the_encryption() {
+        let [v4, v6] = ["192.0.2.1", "2001:db8::1"].map(|address| address.parse::<IpAddr>().unwrap());
+        for (carries_near, own, count) in [(true, vec![v4, v6], 1), (true, vec![v6], 0), (false, vec![v4, v6], 0)] {
+            let mut report = InlineReport { carries_near, own, ..InlineReport::default() };
+            let causes = vec![(v4, Some(cause(Weight::Minor, "it is silent", ""))), (v6, None)];
+            report.add_peer(peer(), causes, &InlineReport::default(), UnixTime::from_secs(1));
+            assert_eq!(report.findings().len(), count);
         }
     }
 
