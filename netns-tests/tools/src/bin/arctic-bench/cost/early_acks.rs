@@ -123,21 +123,31 @@ fn measure_line(plan: &Plan, rtt_ms: u64, loss: f64, downloads: &[(u64, f64)]) -
 
 pub(crate) fn compare_costs(plan: &Plan, earlier: &Path, verdicts: &mut Verdicts) -> Result<()> {
     println!("\n## {COSTS}\n\nThe processor time covers both agents and both programs.");
-    let start_both = |profile| -> Result<_> {
-        let start =
-            |program| Servers::start(TwoSites::build_with(Lab::new("bench")?, profile, 1, true)?, "--inline", program);
-        Ok([start(None)?, start(Some(earlier.canonicalize()?))?])
+    let start_both = |profile, has_offloads| -> Result<_> {
+        let sites = || TwoSites::build_with(Lab::new("bench")?, profile, 1, has_offloads);
+        Ok([
+            Servers::start(sites()?, "--inline", None)?,
+            Servers::start(sites()?, "--inline", Some(earlier.canonicalize()?))?,
+        ])
     };
-    let gigabit =
-        Profile { name: COSTS, rtt: Duration::from_millis(2), rate_mbps: Some(1000), loss: 0.0, ..Profile::CONTINENT };
-    let (paced_cost, _) = compare_downloads(&mut start_both(gigabit)?, plan)?;
-    let mut pairs = start_both(Profile::CLEAN)?;
+    let gigabit = |rtt_ms| Profile {
+        name: COSTS,
+        rtt: Duration::from_millis(rtt_ms),
+        rate_mbps: Some(1000),
+        loss: 0.0,
+        ..Profile::CONTINENT
+    };
+    // The first link is the case `gigabit` of the gateways. On the second, the earlier release uses `tcp`.
+    let (far_cost, _) = compare_downloads(&mut start_both(gigabit(20), false)?, plan)?;
+    let (near_cost, _) = compare_downloads(&mut start_both(gigabit(2), true)?, plan)?;
+    let mut pairs = start_both(Profile::CLEAN, true)?;
     let (cost, rate) = compare_downloads(&mut pairs, plan)?;
     let connections = compare_connections(&mut pairs, plan)?;
 
     table::print_head_of("figure", &["this build", "earlier release", "ratio"]);
     let rows = [
-        ("CPU ms/GB at 1 Gbit/s", &paced_cost, Some(1.1)),
+        ("CPU ms/GB at 1 Gbit/s and 20 ms, bare", &far_cost, Some(1.1)),
+        ("CPU ms/GB at 1 Gbit/s and 2 ms, with offloads", &near_cost, Some(1.1)),
         ("CPU ms/GB on veth", &cost, Some(1.1)),
         ("Mbit/s on veth", &rate, None),
         ("CPU µs/connection", &connections, Some(0.7)),
@@ -151,7 +161,7 @@ pub(crate) fn compare_costs(plan: &Plan, earlier: &Path, verdicts: &mut Verdicts
     }
     drop(pairs);
 
-    let [own, control] = start_both(Profile::CLEAN)?.map(memory_when_idle);
+    let [own, control] = start_both(Profile::CLEAN, true)?.map(memory_when_idle);
     let [own, control] = [own?, control?];
     for (figure, [own, control]) in [
         (IDLE_MEMORY, [own.anonymous_mib, control.anonymous_mib]),

@@ -7,6 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 /// A stream is busy if it carries this much in each of two consecutive intervals.
 const BUSY_BYTES: u64 = 16 << 10;
 
+/// A stream that carries `FAST_BYTES` within `GLANCE` moves at once, because watching it would cost more than its connection.
+pub(super) const GLANCE: Duration = Duration::from_millis(10);
+const FAST_BYTES: u64 = 512 << 10;
+
 /// Returns the time between two samples. A stream counts as busy from about 0.5 Mbit/s on a limited path, and from about
 /// 1.3 Mbit/s if the processor is the limit.
 pub(super) fn sample_interval(limit: KcpLimit) -> Duration {
@@ -52,6 +56,13 @@ pub(super) fn busy_streams([first, second, third]: [&[Candidate]; 3], limit: Kcp
     third.iter().filter(is_busy).copied().collect()
 }
 
+/// Returns the streams that were fast between two samples, which were taken [`GLANCE`] apart.
+pub(super) fn fast_streams(earlier: &[Candidate], later: &[Candidate]) -> Vec<Candidate> {
+    let interval = Interval::between(earlier, later);
+    let is_fast = |stream: &&Candidate| interval.bytes.get(&stream.ticket).is_some_and(|bytes| *bytes >= FAST_BYTES);
+    later.iter().filter(is_fast).copied().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,6 +80,13 @@ mod tests {
             Vec::from_iter((0..).zip(streams).map(sample))
         });
         busy_streams([&first, &second, &third], limit).iter().map(|candidate| candidate.stream).collect()
+    }
+
+    #[test]
+    fn a_glance_finds_only_the_streams_that_are_fast_now() {
+        let stream = |ticket, bytes| Candidate { stream: ticket, ticket, class: TrafficClass::Normal, bytes };
+        let later = [stream(1, FAST_BYTES), stream(2, (1 << 30) + BUSY_BYTES), stream(3, FAST_BYTES)];
+        assert_eq!(fast_streams(&[stream(1, 0), stream(2, 1 << 30)], &later), [later[0]]);
     }
 
     // accepts: 118-2

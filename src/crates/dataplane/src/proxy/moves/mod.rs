@@ -19,7 +19,7 @@ use arctic_core::{
 };
 use arctic_host::log::peer_span;
 use arctic_transport::{Instance, session::Handle, streams::Candidate};
-use busy::{busy_streams, sample_interval};
+use busy::{GLANCE, busy_streams, fast_streams, sample_interval};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -125,12 +125,19 @@ impl Source {
 
         let sample = || driver.subflow_candidates().filter(|found| !found.streams.is_empty());
         let first = sample()?;
-        sleep(sample_interval(limit)).await;
-        let second = sample()?;
-        sleep(sample_interval(limit)).await;
-        let Candidates { session, instance, streams } = sample()?;
+        sleep(GLANCE).await;
+        let mut last = sample()?;
+        let mut busy = fast_streams(&first.streams, &last.streams);
 
-        let busy = busy_streams([&first.streams, &second.streams, &streams], limit);
+        if busy.is_empty() {
+            sleep(sample_interval(limit) - GLANCE).await;
+            let second = sample()?;
+            sleep(sample_interval(limit)).await;
+            last = sample()?;
+            busy = busy_streams([&first.streams, &second.streams, &last.streams], limit);
+        }
+
+        let Candidates { session, instance, .. } = last;
         let plan = |candidate| Move { driver: driver.clone(), pool: pool.clone(), session, instance, candidate };
         Some(busy.into_iter().map(plan).collect())
     }
