@@ -133,11 +133,13 @@ pub(super) async fn notices(r: &Request) -> Result<Vec<String>, Refused> {
         Vec::from_iter(problems.iter().map(|found| format!("{}. {}", found.cause, Finding::labelled(&found.fix))));
 
     let own = r.identity()?.peer_id;
+    // A host that has just joined knows the settings of its inviter, but those of the other members may still be under way.
+    let has_inline_peer = !r.node().store().read(|v| v.inline_offers(own))?.peers.is_empty();
     for member in r.node().store().read(|v| v.trusted_peers())? {
         let record = r.node().store().read(|v| membership::site_record(v, member.peer_id))?;
         let name = member.display_name();
         match record.inline {
-            None if record.site.advertise.is_empty() => notices.push(format!(
+            None if record.site.advertise.is_empty() && !has_inline_peer => notices.push(format!(
                 "{name} is not inline, so traffic with it stays on the wire. If it is a server, run `arctic up --inline` there, \
                  which needs version 0.7.0 or later."
             )),

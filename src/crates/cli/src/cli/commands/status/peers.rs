@@ -13,8 +13,8 @@ const NAME_MAX_CHARS: usize = 20;
 /// Lists the other peers in at most `lines` lines. If some do not fit, those that are unhealthy or busy come first.
 pub(super) fn table(peers: &[Peer], lines: usize) -> String {
     let mut others = Vec::from_iter(peers.iter().filter(|peer| !peer.is_local));
-    // An empty line and the headings come first.
-    let Some(space) = lines.checked_sub(2).filter(|space| *space > 0 && !others.is_empty()) else {
+    // An empty line and the headings come first. A table needs a row besides the line that counts the rest.
+    let Some(space) = lines.checked_sub(2).filter(|space| *space >= others.len().min(2) && !others.is_empty()) else {
         return String::new();
     };
     let hidden = if others.len() > space { others.len() - space + 1 } else { 0 };
