@@ -49,6 +49,19 @@ fn a_port_that_the_provider_closes_stays_closed_and_one_that_it_opens_is_carried
     wait_for_source(&london, IPV6[1], IPV6[0]);
 }
 
+// accepts: 127-6
+#[test]
+fn a_network_manager_cannot_route_by_the_device() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let london = host(&way, "london");
+    let device = "$(ip -br link | grep -o '^arctic-w[0-9]*')";
+    london.sh(&format!("ip address add 169.254.1.1/16 dev {device} && ip route prepend default dev {device}")).unwrap();
+
+    eventually("the routes have gone", DEADLINE, || !london.sh("ip -4 route").unwrap().contains("arctic-w"));
+    assert!(london.sh("ip -4 route").unwrap().contains("default via"));
+}
+
 // accepts: 127-1
 #[test]
 fn a_carried_packet_has_the_hop_limit_that_the_wire_would_have_left() {

@@ -225,6 +225,11 @@ impl Wire for FakeWire {
         lock(&self.state).held.contains(&ends)
     }
 
+    /// No simulated machine shares a server's address.
+    fn has_arrived(&self, _: Flow) -> bool {
+        false
+    }
+
     fn leads_to(&self, _: IpAddr) -> bool {
         true
     }

@@ -25,6 +25,8 @@ pub struct WirePlan {
     pub own: Vec<InlineAddress>,
     /// The addresses of all inline peers. A capture probe for one of them is always captured.
     pub remote: BTreeSet<IpAddr>,
+    /// Whether one of them leads through NAT, so that other machines may share it.
+    pub has_remote_behind_nat: bool,
     /// The local and the remote address of the packets to capture.
     pub taken: BTreeSet<(IpAddr, IpAddr)>,
     /// The remote addresses that are not taken, but whose bursts have yet to end.
@@ -56,6 +58,8 @@ pub trait Wire: Send + Sync {
     /// Returns the connections for which an agent has acknowledged bytes that it has not delivered.
     fn held(&self) -> BTreeSet<TcpEnds>;
     fn is_held(&self, ends: TcpEnds) -> bool;
+    /// Returns whether a datagram of a UDP flow has lately arrived, by the wire or by Arctic. It needs `has_remote_behind_nat`.
+    fn has_arrived(&self, flow: Flow) -> bool;
     /// Returns whether plain routing leads to an address by one of the plan's interfaces.
     fn leads_to(&self, address: IpAddr) -> bool;
 

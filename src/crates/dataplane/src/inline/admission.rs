@@ -6,7 +6,7 @@ use arctic_core::{
     model::{Mono, PeerId, lock},
     wire::{
         inline::{Flow, Tag, Verdict},
-        ip::{TCP, TcpEnds},
+        ip::{TCP, TcpEnds, UDP},
     },
 };
 use arctic_transport::{
@@ -107,9 +107,21 @@ impl Running {
             lock(&self.admission).gate.follow_exempt(out.now, subject);
             return Way::Session;
         }
+        if remote.is_behind_nat && standing == Standing::Carried {
+            self.follow_reply(out, subject);
+        }
         let adopts = self.is_reload || (offered == source && !remote.is_behind_nat);
         let (now, outlook) = (out.now, Outlook { standing, adopts, round_trip: remote.round_trip });
         self.with_gate(out, |gate| gate.handle_leaving(now, subject, captured, outlook))
+    }
+
+    /// Tells the gate if a leaving datagram answers one that has come by the wire.
+    fn follow_reply(self: &Arc<Self>, out: &mut Output<'_>, subject: Subject) {
+        let (Subject::Own(flow @ Flow { protocol: UDP, .. }, _), now) = (subject, out.now) else { return };
+        let is_unexplained = lock(&self.admission).gate.would_begin(now, flow);
+        if is_unexplained && self.wire.has_arrived(flow) {
+            self.with_gate(out, |gate| gate.answer_on_wire(now, flow));
+        }
     }
 
     /// Returns whether a packet of the session may go on now. `datagram` is that packet with its tag.

@@ -253,6 +253,7 @@ impl Peer {
             step.credible.extend(is_admitted.then_some(remote));
             step.states.insert((id, remote), state);
             step.plan.remote.insert(remote);
+            step.plan.has_remote_behind_nat |= offers.behind_nat.contains(&remote);
             let known = Remote {
                 peer: id,
                 standing,

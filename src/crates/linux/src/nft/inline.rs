@@ -131,18 +131,25 @@ pub(crate) fn read_flows(netlink: &Netlink) -> Result<BTreeSet<Flow>, KernelErro
     Ok(datagrams.chain(kept.into_iter().map(|[remote, local]| Flow { protocol: ip::TCP, local, remote })).collect())
 }
 
-/// Looks up one connection. That takes no lock in the kernel, so it never waits for another program's transaction.
 pub(crate) fn is_held(netlink: &Netlink, ends: TcpEnds) -> Result<bool, KernelError> {
-    let key = [ends.remote, ends.local].map(|end| [&octets(end.ip())[..], &end.port().to_be_bytes(), &[0; 2]].concat());
-    let found =
-        netlink.list((SUBSYSTEM << 8) | GETSETELEM, NLM_F_ACK, "looking up a connection with early ACKs", |w| {
-            let mut header = [0; NFGENMSG_BYTES];
-            header[0] = FAMILY_INET;
-            w.raw(&header);
-            w.string(1, TABLE);
-            w.string(2, &names(Family::of(ends.local.ip())).held);
-            w.nested(3, |w| w.nested(1, |w| w.nested(1, |w| w.bytes(1, &key.concat()))));
-        })?;
+    has_connection(netlink, &names(Family::of(ends.local.ip())).held, [ends.remote, ends.local])
+}
+
+pub(crate) fn has_arrived(netlink: &Netlink, flow: Flow) -> Result<bool, KernelError> {
+    has_connection(netlink, &names(Family::of(flow.local.ip())).arrived, [flow.remote, flow.local])
+}
+
+/// Looks up one connection. That takes no lock in the kernel, so it never waits for another program's transaction.
+fn has_connection(netlink: &Netlink, set: &str, ends: [SocketAddr; 2]) -> Result<bool, KernelError> {
+    let key = ends.map(|end| [&octets(end.ip())[..], &end.port().to_be_bytes(), &[0; 2]].concat());
+    let found = netlink.list((SUBSYSTEM << 8) | GETSETELEM, NLM_F_ACK, "looking up a connection", |w| {
+        let mut header = [0; NFGENMSG_BYTES];
+        header[0] = FAMILY_INET;
+        w.raw(&header);
+        w.string(1, TABLE);
+        w.string(2, set);
+        w.nested(3, |w| w.nested(1, |w| w.nested(1, |w| w.bytes(1, &key.concat()))));
+    })?;
     Ok(!found.is_empty())
 }
 

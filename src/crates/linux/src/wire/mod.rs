@@ -10,6 +10,7 @@
 
 mod device;
 mod filter;
+mod foreign_routes;
 mod hops;
 mod installed;
 mod upgrade;
@@ -39,6 +40,7 @@ use arctic_host::{
     kernel::MarkMask,
 };
 use device::{Device, FRAME_HEADER_BYTES};
+use foreign_routes::ForeignRoutes;
 use hops::{Hops, Pair};
 use installed::Installed;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -66,6 +68,7 @@ pub struct LinuxWire {
     own_port: u32,
     is_damaged: AtomicBool,
     routes: Rtnl,
+    foreign_routes: ForeignRoutes,
     /// Reads the pins of connections. It has its own lock, so that no burst waits for a change of the table.
     pins: Mutex<Netlink>,
     probes: watch::Sender<Option<Arc<Listener>>>,
@@ -97,6 +100,7 @@ impl LinuxWire {
             notifications: unsafe { AsyncFd::register(notifications) }?,
             is_damaged: AtomicBool::new(false),
             routes: Rtnl::open_strict()?,
+            foreign_routes: ForeignRoutes::open()?,
             pins: Mutex::new(Netlink::open(NETLINK_NETFILTER)?),
             probes: watch::Sender::new(None),
             releasing,
@@ -166,7 +170,13 @@ impl Wire for LinuxWire {
 
     fn damaged(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if self.wait_for_damage().await.is_err() {
+            let is_device = |index| lock(&self.attached).devices.iter().any(|device| device.index == index);
+            let result = tokio::select! {
+                biased;
+                result = self.wait_for_damage() => result,
+                result = self.foreign_routes.keep_deleting(is_device) => result,
+            };
+            if result.is_err() {
                 // The runtime is shutting down.
                 std::future::pending::<()>().await;
             }
@@ -198,6 +208,10 @@ impl Wire for LinuxWire {
 
     fn is_held(&self, ends: TcpEnds) -> bool {
         nft::inline::is_held(&lock(&self.pins), ends).inspect_err(|e| tracing::debug!("{e}")) == Ok(true)
+    }
+
+    fn has_arrived(&self, flow: Flow) -> bool {
+        nft::inline::has_arrived(&lock(&self.pins), flow).inspect_err(|e| tracing::debug!("{e}")) == Ok(true)
     }
 
     fn leads_to(&self, address: IpAddr) -> bool {

@@ -41,6 +41,8 @@ pub struct SetNames {
     pub taken: String,
     /// The captured UDP flows, as their leaving datagrams name them. The next process of a reload needs them.
     pub sending: String,
+    /// The UDP flows whose datagrams have arrived. Behind NAT, their sender may be another machine than the peer.
+    pub arrived: String,
     /// The connections with [`Pin::Busy`] or [`Pin::Held`]. Their arriving segments name them, as in the following sets.
     busy: String,
     /// The connections with [`Pin::Held`]. They stay until an agent removes them.
@@ -52,9 +54,10 @@ pub struct SetNames {
 
 pub fn names(family: Family) -> SetNames {
     let version = if family == Family::V4 { 4 } else { 6 };
-    let [offered, used, taken, sending, busy, held, wire, kept] =
-        ["offered", "used", "taken", "sending", "busy", "held", "wire", "kept"].map(|name| format!("{name}{version}"));
-    SetNames { offered, used, taken, sending, busy, held, wire, kept }
+    let [offered, used, taken, sending, arrived, busy, held, wire, kept] =
+        ["offered", "used", "taken", "sending", "arrived", "busy", "held", "wire", "kept"]
+            .map(|name| format!("{name}{version}"));
+    SetNames { offered, used, taken, sending, arrived, busy, held, wire, kept }
 }
 
 /// Returns the fwmark of the packets that the filter on an uplink redirects. No route of a gateway uses it.
@@ -119,6 +122,11 @@ fn follow_wire(family: Family) -> [Rule; 3] {
     ]
 }
 
+fn note_arrival(family: Family) -> Rule {
+    let note = Action::NoteConnection(family, names(family).arrived);
+    Rule::new([Match::Family(family), Match::Protocol(UDP)], note, "note that the flow's replies need no probe")
+}
+
 /// Returns the rules for a connection that has a pin. `busy` is what happens to its segments while the agent runs.
 fn pinned(family: Family, is_reversed: bool, busy: Action) -> [Rule; 2] {
     let is_in = |set: String| is_in(family, &set, is_reversed);
@@ -135,8 +143,8 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn sets(&self, family: Family) -> [Set; 9] {
-        let SetNames { offered, used, taken, sending, busy, held, wire, kept } = names(family);
+    fn sets(&self, family: Family) -> [Set; 10] {
+        let SetNames { offered, used, taken, sending, arrived, busy, held, wire, kept } = names(family);
         let remote = Vec::from_iter(self.plan.remote.iter().copied().filter(|address| Family::of(*address) == family));
         let pairs = self.plan.taken.iter().copied().filter(|(local, _)| Family::of(*local) == family);
         let ports = self.plan.peer_ports.iter().filter(|(_, at)| Family::of(at.ip()) == family);
@@ -146,6 +154,7 @@ impl Draft<'_> {
             Set::new(&used, Elements::Addresses { family, addresses: vec![], timeout: USED_FOR }),
             Set::new(&taken, Elements::Pairs(family, pairs.collect())),
             Set::new(&sending, Elements::Connections { family, timeout: SENDING_FOR }),
+            Set::new(&arrived, Elements::Connections { family, timeout: SENDING_FOR }),
             Set::new(&busy, Elements::Connections { family, timeout: LEASE }),
             Set::new(&held, Elements::Connections { family, timeout: Duration::ZERO }),
             Set::new(&wire, Elements::Connections { family, timeout: WIRE_FOR }),
@@ -269,6 +278,7 @@ impl Draft<'_> {
             rules.extend(swallow_probes(family));
             rules.extend(pinned(family, false, Action::Accept));
             rules.extend(follow_wire(family));
+            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)));
         }
         let is_pin = has_password(Pin::Wire.password(self.plan.secret));
         rules.push(Rule::new([is_pin], Action::Drop, "discard a pin for which the set has no room"));
@@ -311,6 +321,7 @@ mod tests {
         let plan = WirePlan {
             own: vec![InlineAddress { offered: own, local: own, interface: "wan0".to_owned() }],
             remote: [remote].into(),
+            has_remote_behind_nat: true,
             taken: [(own, remote)].into(),
             draining: BTreeSet::new(),
             own_ports: [(UDP, 51840)].into(),

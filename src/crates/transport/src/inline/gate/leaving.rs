@@ -202,6 +202,19 @@ impl Gate {
         }
     }
 
+    /// Returns whether a leaving datagram would count as the first of a flow that begins on this host.
+    pub fn would_begin(&self, now: Mono, flow: Flow) -> bool {
+        self.flows.get(&flow).is_none_or(|entry| !entry.is_own && !is_within(entry.received_at, now, REPLIES_FOR))
+    }
+
+    /// Leaves the replies to a flow on the wire, by which it has come. Their probes might reach a program on another machine
+    /// behind the peer's NAT. If the flow is the peer's after all, that sends a probe, and both directions are carried.
+    pub fn answer_on_wire(&mut self, now: Mono, flow: Flow) {
+        let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Wire) else { return };
+        (entry.way, entry.received_at) = (Way::Wire, Some(now));
+        self.effects.push(Effect::Tell(flow, Verdict::Unknown));
+    }
+
     fn send_datagram(&mut self, now: Mono, flow: Flow, captured: Captured<'_>, outlook: Outlook) -> Way {
         if outlook.standing != Standing::Carried {
             return Way::Wire;
@@ -339,7 +352,7 @@ impl Gate {
                     self.fail(flow);
                 }
             }
-            Verdict::Unknown if entry.test.is_none() && entry.way == Way::Session => {
+            Verdict::Unknown if entry.test.is_none() && (entry.way == Way::Session || !entry.is_own) => {
                 let Some(probe) = entry.probe.as_deref().map(<[u8]>::to_vec) else { return };
                 (entry.is_unknown_to_peer, entry.passed_at) = (true, None);
                 self.begin_test(now, flow, probe, round_trip);

@@ -204,6 +204,30 @@ fn a_flow_counts_as_blocked_only_if_the_peer_has_missed_its_probes() {
     }
 }
 
+// accepts: 127-4
+#[test]
+fn replies_to_the_wire_get_no_probe_unless_the_flow_is_the_peers() {
+    let mut pair = Pair::new([true; 2]);
+    let reply = |pair: &mut Pair, from: usize| {
+        let packet = datagram(from);
+        let Subject::Own(flow, _) = Subject::of(&packet, &Header::parse(&packet).unwrap(), true) else { panic!() };
+        if pair.gates[from].would_begin(pair.now, flow) {
+            pair.gates[from].answer_on_wire(pair.now, flow);
+        }
+        let way = pair.send(from, &packet);
+        pair.run(SECOND);
+        way
+    };
+
+    assert!((0..400).all(|_| reply(&mut pair, SERVER) == Way::Wire));
+    assert_eq!(pair.probes, 0);
+
+    // Both servers are behind NAT, and the flow is older than their agents.
+    let ways = [CLIENT, SERVER, CLIENT, SERVER].map(|from| reply(&mut pair, from));
+    assert_eq!(ways, [Way::Wire, Way::Session, Way::Session, Way::Session]);
+    assert_eq!(pair.delivered, [2, 1]);
+}
+
 #[test]
 fn lost_probes_send_nothing_in_clear() {
     for first in [datagram(CLIENT), segment(CLIENT, true, false)] {
