@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use netns_tests::bulk;
-use netns_tests::lab::{Lab, resident_kib};
-use netns_tests::servers::Servers;
+use netns_tests::lab::{Host, Lab, resident_kib};
+use netns_tests::servers::{Servers, add_container};
 use netns_tests::service::TcpService;
 use netns_tests::topology::{LONDON_LAN, Profile, SERVER, TwoSites};
 use netns_tests::world::BULK_PORT;
@@ -34,6 +34,8 @@ const LARGE_BYTES: u64 = 100_000_000;
 const SMALL_DOWNLOADS_PER_RUN: usize = 5;
 /// This is far below 1, so that servers whose traffic stays on the wire miss it.
 const PLAIN_RATIO_MAX: f64 = 0.2;
+/// Without loss, only the slow start of plain routing is left to gain.
+const LOSSLESS_RATIO_MAX: f64 = 0.7;
 const DOWNLOAD_RATIO_MAX: f64 = 1.1;
 const BYSTANDER_RATIO_MAX: f64 = 1.25;
 const MEMORY_RATIO_MAX: f64 = 1.1;
@@ -66,9 +68,11 @@ pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let gain = compare_with_plain_routing(&pairs[0].sites, &build_sites(profile, link.seed)?, plan)?;
     let mut memory = Compared::default();
     memory.add([memory_mib(&mut pairs[0])?, memory_mib(&mut pairs[1])?]);
+    let lossless_gain = compare_containers(Profile { loss: 0.0, ..profile }, link.seed, plan)?;
 
     let rows = [
         ("ms for 10 MB", "plain routing", gain, PLAIN_RATIO_MAX),
+        ("ms for 10 MB to a container, without loss", "plain routing", lossless_gain, LOSSLESS_RATIO_MAX),
         ("ms for 5 MB", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
         ("ms for 100 MB", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
         ("ns for a packet of another address", "conntrack alone", bystander, BYSTANDER_RATIO_MAX),
@@ -86,15 +90,15 @@ pub(crate) fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
 fn compare_downloads(pairs: &[Servers; 2], plan: &Plan) -> Result<[Compared; 2]> {
     let _servers = [serve_downloads(&pairs[0].sites)?, serve_downloads(&pairs[1].sites)?];
     // The first download lets the sessions measure the path.
-    pairs.iter().try_for_each(|pair| download_ms(&pair.sites, LARGE_BYTES / 4, 1).map(drop))?;
+    pairs.iter().try_for_each(|pair| download_ms(&pair.sites.client, LARGE_BYTES / 4, 1).map(drop))?;
 
     let [mut small, mut large] = <[Compared; 2]>::default();
     for _ in 0..plan.runs {
         for (compared, bytes, downloads) in
             [(&mut small, SMALL_BYTES, SMALL_DOWNLOADS_PER_RUN), (&mut large, LARGE_BYTES, 1)]
         {
-            let inline = download_ms(&pairs[0].sites, bytes, downloads)?;
-            compared.add([inline, download_ms(&pairs[1].sites, bytes, downloads)?]);
+            let inline = download_ms(&pairs[0].sites.client, bytes, downloads)?;
+            compared.add([inline, download_ms(&pairs[1].sites.client, bytes, downloads)?]);
         }
     }
     Ok([small, large])
@@ -104,7 +108,21 @@ fn compare_with_plain_routing(inline: &TwoSites, plain: &TwoSites, plan: &Plan) 
     let _servers = [serve_downloads(inline)?, serve_downloads(plain)?];
     let mut compared = Compared::default();
     for _ in 0..plan.runs {
-        compared.add([download_ms(inline, MEDIUM_BYTES, 1)?, download_ms(plain, MEDIUM_BYTES, 1)?]);
+        compared.add([download_ms(&inline.client, MEDIUM_BYTES, 1)?, download_ms(&plain.client, MEDIUM_BYTES, 1)?]);
+    }
+    Ok(compared)
+}
+
+fn compare_containers(profile: Profile, seed: u64, plan: &Plan) -> Result<Compared> {
+    let (mut inline, mut plain) = (build_sites(profile, seed)?, build_sites(profile, seed)?);
+    let containers = [add_container(&mut inline)?, add_container(&mut plain)?];
+    let inline = Servers::start(inline, "--inline", None)?;
+    let _servers = [serve_downloads(&inline.sites)?, serve_downloads(&plain)?];
+    containers.iter().try_for_each(|container| download_ms(container, LARGE_BYTES / 4, 1).map(drop))?;
+
+    let mut compared = Compared::default();
+    for _ in 0..plan.runs {
+        compared.add([download_ms(&containers[0], MEDIUM_BYTES, 1)?, download_ms(&containers[1], MEDIUM_BYTES, 1)?]);
     }
     Ok(compared)
 }
@@ -120,12 +138,12 @@ fn serve_downloads(sites: &TwoSites) -> Result<TcpService> {
     bulk::server(&sites.server, (Ipv4Addr::UNSPECIFIED, BULK_PORT).into())
 }
 
-/// Returns the median time of so many downloads by london.
-fn download_ms(sites: &TwoSites, bytes: u64, downloads: usize) -> Result<f64> {
+/// Returns the median time of so many downloads from tokyo.
+fn download_ms(client: &Host, bytes: u64, downloads: usize) -> Result<f64> {
     let mut times = Runs::default();
     for _ in 0..downloads {
         let started = Instant::now();
-        bulk::download_whole(&sites.client, SocketAddr::new(SERVER, BULK_PORT), "cubic", bytes)?;
+        bulk::download_whole(client, SocketAddr::new(SERVER, BULK_PORT), "cubic", bytes)?;
         times.add(started.elapsed().as_secs_f64() * 1000.0);
     }
     Ok(times.median())
