@@ -267,3 +267,28 @@ fn a_closed_port_is_refused_after_a_reload_beside_a_connection_that_is_still_ope
     world.wait_until_carried(DEADLINE);
     assert_eq!(connect(ORDERS_PORT, DEADLINE), Err(ErrorKind::ConnectionRefused));
 }
+
+#[test]
+fn clients_of_a_silent_server_are_neither_refused_nor_accepted_during_a_reload() {
+    require!(PRODUCT);
+    let mut world = World::new("silent", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let (client, server) = (world.sites.client.clone(), &world.sites.server);
+    drop_input(server, &format!("tcp dport {INBOX_PORT}"));
+    let connect = |number: usize| {
+        let address = at([SERVER, SERVER_V6][number % 2], INBOX_PORT);
+        client.run(|| TcpStream::connect_timeout(&address, 2 * TWO_SYNS)).map(drop).map_err(|e| e.kind())
+    };
+
+    // The clients start one after another, so the kernel repeats one of their SYN-ACKs at every moment of the reload.
+    let outcomes: Vec<_> = thread::scope(|scope| {
+        let start = |number| {
+            thread::sleep(Duration::from_millis(20));
+            scope.spawn(move || connect(number))
+        };
+        let clients: Vec<_> = (0..50).map(start).collect();
+        let _old = world.cluster.london.reload().unwrap();
+        clients.into_iter().map(|client| client.join().unwrap()).collect()
+    });
+    assert_eq!(outcomes, [Err(ErrorKind::TimedOut); 50]);
+}

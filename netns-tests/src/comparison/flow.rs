@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use super::client::{Client, Kind, Persistence, Reply, Request};
 use super::network::Network;
 use super::plan::{Address, DualStack, Family, GATEWAY_WAN};
-use crate::deadline::DEADLINE;
+use crate::deadline::{DEADLINE, SHORT};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Probe {
@@ -127,6 +127,15 @@ impl<'a> Flow<'a> {
             Reply::Silence if is_dropped()? => Outcome::Dropped,
             Reply::Silence => Outcome::Lost,
         })
+    }
+
+    /// Returns what has become of a connection whose first SYN was dropped.
+    pub(crate) fn outcome_of_retransmits(&mut self) -> Result<Outcome> {
+        if !self.is_connected() {
+            return self.ask();
+        }
+        let outcome = self.ask_with(Persistence::DespiteDrops, SHORT)?;
+        Ok(if outcome == Outcome::Lost { Outcome::Opened } else { outcome })
     }
 
     /// Returns true if this line has arrived from the server.

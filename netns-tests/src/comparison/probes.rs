@@ -64,10 +64,9 @@ pub(crate) fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
     round(pair)?;
 
     pair.phase = "at the end".into();
-    for twins in std::mem::take(&mut pair.dropped) {
-        let outcomes =
-            twins.each_ref().map(|flow| if flow.is_connected() { Outcome::Opened } else { Outcome::Dropped });
-        pair.record("the retransmits of a dropped SYN", Ordinary, twins[0].probe, &outcomes);
+    for [mut plain, mut arctic] in std::mem::take(&mut pair.dropped) {
+        let outcomes = [plain.outcome_of_retransmits()?, arctic.outcome_of_retransmits()?];
+        pair.record("the retransmits of a dropped SYN", Ordinary, plain.probe, &outcomes);
     }
     Ok(())
 }

@@ -247,7 +247,8 @@ impl Source {
         probe_limit: Duration,
     ) -> Ahead {
         let forwarding = self.forwarding.borrow().clone();
-        let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Refused };
+        // Just after a reload, the rules are still those of the previous process, and this one does not know their marks yet.
+        let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Unanswered };
         let opened = if self.reachability.confirm(known, probe_limit).await {
             let Ok(_place) = self.copier.admission.take((None, client.ip())) else { return Ahead::Refused };
             self.open(service, client, dest, None, Divert::Yes).instrument(flow_span(client, dest)).await
