@@ -18,7 +18,7 @@
 #
 # The restart policy `unless-stopped` also starts the container after a reboot. After `arctic remove-self`, delete the
 # container with `docker rm --force arctic`, or it will restart as an agent without a cluster.
-FROM rust:1-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo install --locked --path . --root /built && strip /built/bin/arctic

@@ -269,7 +269,7 @@ pub(super) mod tests {
             ];
             for secret in [&self.author.key.public().as_bytes()[..], self.author.key.public().to_string().as_bytes()] {
                 let header = Header { kid: Some(self.author.peer_id.to_string()), ..Header::new(Algorithm::HS256) };
-                let token = jsonwebtoken::encode(&header, &c, &EncodingKey::from_secret(secret)).unwrap();
+                let token = jsonwebtoken::encode(&header, &c, &EncodingKey::from_secret(secret).unwrap()).unwrap();
                 corpus.push(("HS256 with the public key", token));
             }
             corpus

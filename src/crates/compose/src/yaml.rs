@@ -220,37 +220,37 @@ impl Builder<'_> {
     fn take(&mut self, event: Event<'_>, span: Span) -> Result<(), Diagnostic> {
         let place = place_of(&span);
         match event {
-            Event::DocumentStart(..) => {
+            Event::DocumentStart { .. } => {
                 self.documents += 1;
                 if self.documents > 1 {
                     return Err(Diagnostic::error(place, "a compose file must contain only one YAML document"));
                 }
             }
-            Event::Comment(..) => self.comments.extend(self.comment(&span)),
-            Event::Scalar(text, style, anchor_id, tag) => {
+            Event::Comment { .. } => self.comments.extend(self.comment(&span)),
+            Event::Scalar { value: text, style, anchor_id, tag, .. } => {
                 let plain = match tag {
-                    None => style == ScalarStyle::Plain,
+                    None => matches!(style, ScalarStyle::Plain { .. }),
                     Some(tag) => standard_tag(&tag, &SCALAR_TAGS, place)? != "str",
                 };
                 let scalar = Scalar { text: text.into_owned(), plain };
                 self.close(node(&span, Content::Scalar(scalar)), anchor_id, 0)?;
             }
-            Event::SequenceStart(style, anchor_id, tag) => {
+            Event::SequenceStart { style, anchor_id, tag, .. } => {
                 tag.map(|tag| standard_tag(&tag, &["seq"], place)).transpose()?;
                 self.open(&span, style, anchor_id, false)?;
             }
-            Event::MappingStart(style, anchor_id, tag) => {
+            Event::MappingStart { style, anchor_id, tag, .. } => {
                 tag.map(|tag| standard_tag(&tag, &["map"], place)).transpose()?;
                 self.open(&span, style, anchor_id, true)?;
             }
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 let Some(open) = self.stack.pop() else { return Ok(()) };
                 let end = offset(self.text, span.end.byte_offset(), span.end.index());
                 let content = if open.is_map { Content::Map(open.collection) } else { Content::List(open.collection) };
                 self.close(Node { end, content, ..open.node }, open.anchor_id, open.alias_depth)?;
             }
-            Event::Anchor(id, name) => self.name_anchor(id, &name),
-            Event::Alias(id) => {
+            Event::Anchor { anchor_id, name, .. } => self.name_anchor(anchor_id, &name),
+            Event::Alias { anchor_id: id, .. } => {
                 let Some((target, depth)) = self.anchors.get(&id).cloned() else {
                     return Err(Diagnostic::error(place, "an alias cannot appear inside the value that it refers to"));
                 };

@@ -89,7 +89,7 @@ pub fn parse_end(text: &str) -> Option<SocketAddr> {
 
 /// Opens the socket for [`routed`]. A kernel without `sock_diag` has none.
 pub fn open() -> Option<Netlink> {
-    let opened = Netlink::open(netlink_sys::protocols::NETLINK_SOCK_DIAG);
+    let opened = Netlink::open(libc::NETLINK_SOCK_DIAG);
     opened.inspect_err(|e| tracing::debug!("{}", failed("opening a socket for socket diagnostics", e))).ok()
 }
 

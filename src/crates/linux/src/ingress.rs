@@ -10,8 +10,9 @@ use super::{
     rtnl::{Rtnl, address_family, attribute},
     sysctl, tun,
 };
+use crate::rtnl::link_named;
 use arctic_host::kernel::{Family, KernelError};
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use rtnetlink::{
     LinkUnspec,
     packet_route::{
@@ -65,10 +66,10 @@ impl Ingress {
         let name = tun::attach_device(&tap, &format!("{NAME_START}%d"), libc::IFF_TAP | libc::IFF_NO_PI);
         let name = name.map_err(|e| failed(attempted, &e))?;
         sysctl::set_optional(&format!("net/ipv6/conf/{name}/disable_ipv6"), 1);
-        let found = rtnl.list(attempted, |handle| handle.link().get().match_name(&name).execute())?.pop();
+        let found = rtnl.list(attempted, |handle| link_named(&handle, &name))?.pop();
         let index = found.ok_or_else(|| KernelError::from_errno(attempted, libc::ENODEV))?.header.index;
         // The kernel takes the frame for this host's only if it is addressed to the TAP device too.
-        let change = LinkUnspec::new_with_index(index).address(own_mac.to_vec()).arp(false).up().build();
+        let change = LinkUnspec::new_with_ifindex(index).address(own_mac.to_vec()).arp(false).up().build();
         rtnl.change(attempted.to_owned(), |handle| handle.link().set(change).execute())?;
         redirect(index, link)?;
         Ok(Self { tap, macs: [own_mac, sender_mac].concat() })
@@ -88,11 +89,8 @@ pub(crate) fn is_own_device(message: &LinkMessage) -> bool {
 
 fn neighbour_mac(rtnl: &Rtnl, link: u32, ip: IpAddr) -> Result<Option<[u8; 6]>, KernelError> {
     let family = address_family(Family::of(ip));
-    let neighbours = rtnl.list("reading the neighbour table", |handle| {
-        let mut request = handle.neighbours().get();
-        request.message_mut().header.family = family;
-        request.execute()
-    })?;
+    let neighbours =
+        rtnl.list("reading the neighbour table", |handle| handle.neighbour().dump().match_family(family).execute())?;
     let wanted = NeighbourAttribute::Destination(match ip {
         IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
         IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),

@@ -72,7 +72,7 @@ fn create(rtnl: &Rtnl, wanted: &Interface) -> Result<(), KernelError> {
 /// Sets the interface's alias, MAC address, MTU and up state, but not its IP addresses.
 fn adjust(rtnl: &Rtnl, index: u32, link: &Link, wanted: &Interface) -> Result<(), KernelError> {
     let (name, alias) = (wanted.name(), wanted.alias());
-    let this = || LinkUnspec::new_with_index(index);
+    let this = || LinkUnspec::new_with_ifindex(index);
     let set = |attempted: String, change: LinkMessageBuilder<LinkUnspec>| {
         rtnl.change(attempted, |handle| handle.link().set(change.build()).execute())
     };
@@ -114,7 +114,7 @@ fn apply_sysctls(name: &str) -> Result<(), KernelError> {
 }
 
 fn delete(rtnl: &Rtnl, index: u32, name: &str) -> Result<(), KernelError> {
-    match rtnl.change(format!("removing interface {name}"), |handle| handle.link().del(index).execute()) {
+    match rtnl.change(format!("removing interface {name}"), |handle| handle.link().del_ifindex(index).execute()) {
         Err(e) if e.errno == Some(libc::ENODEV) => Ok(()),
         other => other,
     }
@@ -139,11 +139,11 @@ fn set_addresses(rtnl: &Rtnl, index: u32, name: &str, wanted: &Interface) -> Res
 
 fn add_address(rtnl: &Rtnl, index: u32, net: IpNet) -> Result<(), KernelError> {
     rtnl.change(format!("adding address {net}"), |handle| {
-        let mut request = handle.address().add(index, net.addr(), net.prefix_len());
+        let mut request = handle.address().add_ip(index, net.addr(), net.prefix_len());
         if net.addr().is_ipv6() {
             // Duplicate address detection is skipped, because it would delay the address and its announcement by a
             // second.
-            request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+            request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
         }
         request.execute()
     })

@@ -65,9 +65,9 @@ use arctic_host::kernel::{
     UplinkFacts,
 };
 use features::Feature;
+use libc::NETLINK_NETFILTER;
 use monitor::Monitor;
 use netlink::Netlink;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use routing::{host_routes, host_routing, main_table::MainTableReader, policy, rule, spare_routes};
 use rtnl::Rtnl;
 use rustix::{

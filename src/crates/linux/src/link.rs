@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, path::Path};
 
 pub(crate) fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
     let mut facts = HostFacts::default();
-    let links = rtnl.list("reading links", |handle| handle.link().get().execute())?;
+    let links = rtnl.list("reading links", |handle| handle.link().dump().execute())?;
     facts.links.extend(links.iter().filter_map(parse_link));
     for (index, net) in addresses(rtnl)? {
         if let Some(link) = facts.links.get_mut(&index) {
@@ -24,7 +24,7 @@ pub(crate) fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
 
 /// Returns every address of the host with the index of its link.
 pub(crate) fn addresses(rtnl: &Rtnl) -> Result<impl Iterator<Item = (u32, IpNet)> + use<>, KernelError> {
-    let listed = rtnl.list("reading addresses", |handle| handle.address().get().execute())?;
+    let listed = rtnl.list("reading addresses", |handle| handle.address().dump().execute())?;
     Ok(listed.into_iter().filter_map(|message| parse_address(&message)))
 }
 

@@ -10,7 +10,7 @@ use super::{
     rtnl::Rtnl,
 };
 use arctic_host::kernel::{Hints, POLICY_TABLES};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use rtnetlink::{
     MulticastGroup,
     packet_core::{NetlinkMessage, NetlinkPayload},

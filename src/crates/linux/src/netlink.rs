@@ -3,13 +3,15 @@
 
 use super::{
     failed,
-    netlink_socket::{Dump, NLMSGERR_ATTR_MSG, NetlinkSocket, consistent_dump, refused},
+    netlink_socket::{Dump, NetlinkSocket, consistent_dump, refused},
 };
 use arctic_host::kernel::KernelError;
 use std::{io, os::fd::AsRawFd};
 
 pub(crate) use super::netlink_socket::text;
 
+/// The attribute of an extended ACK in which the kernel explains an error.
+const NLMSGERR_ATTR_MSG: u16 = 1;
 pub(crate) const NLM_F_REQUEST: u16 = 0x1;
 pub(crate) const NLM_F_ACK: u16 = 0x4;
 pub(crate) const NLM_F_DUMP: u16 = 0x300;
@@ -157,12 +159,12 @@ pub struct Netlink {
 }
 
 impl Netlink {
-    pub fn open(protocol: isize) -> io::Result<Self> {
+    pub fn open(protocol: i32) -> io::Result<Self> {
         Self::open_listening(protocol, &[])
     }
 
     /// Opens a netlink socket that also receives the notifications of the given multicast groups.
-    pub(crate) fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
+    pub(crate) fn open_listening(protocol: i32, groups: &[u32]) -> io::Result<Self> {
         Ok(Self { socket: NetlinkSocket::open_listening(protocol, groups)? })
     }
 

@@ -4,6 +4,11 @@
 use super::sockets;
 use arctic_host::kernel::KernelError;
 use netlink_sys::{Socket, SocketAddr};
+use rustix::{
+    buffer::spare_capacity,
+    io::Errno,
+    net::{RecvFlags, recv},
+};
 use std::{
     io,
     os::fd::{AsRawFd, RawFd},
@@ -18,8 +23,6 @@ const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 const DATAGRAM_BYTES: usize = 64 << 10;
 /// The maximum number of attempts to read a netlink dump that concurrent changes keep interrupting.
 const DUMP_TRIES: u32 = 8;
-/// The attribute of an extended ACK in which the kernel explains an error.
-pub(crate) const NLMSGERR_ATTR_MSG: u16 = 1;
 
 /// A netlink socket. It belongs to the network namespace of the thread that opens it, whichever thread uses it later.
 ///
@@ -31,10 +34,10 @@ pub(crate) struct NetlinkSocket {
 }
 
 impl NetlinkSocket {
-    pub(crate) fn open(protocol: isize) -> io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
+    pub(crate) fn open(protocol: i32) -> io::Result<Self> {
+        let socket = Socket::new(protocol)?;
         let port = socket.bind_auto()?.port_number();
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         socket.set_cap_ack(true)?;
         socket.set_ext_ack(true)?;
         // The buffers exceed the host's limits if the process may force that. An unprivileged container gets at most
@@ -45,7 +48,7 @@ impl NetlinkSocket {
     }
 
     /// Opens a netlink socket that also receives the notifications of the given multicast groups.
-    pub(crate) fn open_listening(protocol: isize, groups: &[u32]) -> io::Result<Self> {
+    pub(crate) fn open_listening(protocol: i32, groups: &[u32]) -> io::Result<Self> {
         let opened = Self::open(protocol)?;
         for group in groups {
             opened.socket.add_membership(*group)?;
@@ -62,13 +65,13 @@ impl NetlinkSocket {
     /// were lost.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
-        match self.socket.recv_from(&mut bytes, libc::MSG_TRUNC) {
-            Ok((len, _)) if len > bytes.len() => {
+        match recv(&self.socket, spare_capacity(&mut bytes), RecvFlags::TRUNC) {
+            Ok((copied, sent)) if sent > copied => {
                 Err(io::Error::other("the kernel sent a netlink datagram larger than 64 KiB"))
             }
             Ok(_) => Ok(Some(bytes)),
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            Err(e) => Err(e),
+            Err(Errno::WOULDBLOCK) => Ok(None),
+            Err(e) => Err(e.into()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Receives the packets that an nftables rule logs to a group. The constants come from `linux/netfilter/nfnetlink_log.h`.
 
 use super::netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::io;
 use tokio::io::unix::AsyncFd;
 

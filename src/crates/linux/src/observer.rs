@@ -14,7 +14,7 @@ use arctic_host::kernel::{
     BoxFuture, Counts, FirewallObserver, ForeignChain, GaugeReading, KernelError, MarkMask, ProbePacket, TABLE_TCP,
     TABLE_TUNNEL, Table, Tracer,
 };
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use socket2::{Domain, SockFilter, Socket, Type};
 use std::{
     collections::BTreeSet,

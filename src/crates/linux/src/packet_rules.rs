@@ -8,7 +8,7 @@ use arctic_core::{
 };
 use arctic_host::kernel::{BarrierHook, KernelError, Sample, SamplePacket};
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},

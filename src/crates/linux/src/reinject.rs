@@ -7,7 +7,7 @@ use super::{
     sysctl,
 };
 use arctic_host::kernel::{KernelError, MarkMask, REINJECTED_PRIORITY};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::{io, net::IpAddr};
 
 pub struct Reinjector {

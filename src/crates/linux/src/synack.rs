@@ -5,7 +5,7 @@
 use super::{netlink::Netlink, nflog, nft, sockets};
 use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, UDP, checksum};
 use arctic_host::kernel::{ANSWERS_GROUP, DECLINING_PRIORITY, MarkMask, VOUCHING_PRIORITY};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::{
     fs, io,

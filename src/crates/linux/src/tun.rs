@@ -4,6 +4,7 @@
 //! packet takes plain routing meanwhile.
 
 use super::{rtnl::Rtnl, sysctl};
+use crate::rtnl::link_named;
 use arctic_host::kernel::{Family, HostSetting, KernelError, alias_network};
 use rtnetlink::{
     LinkUnspec,
@@ -82,12 +83,7 @@ impl Tun {
             return Err(io::ErrorKind::NetworkDown.into());
         }
         let addresses = self.rtnl.list("reading the addresses of the tunnel device", |handle| {
-            let mut request = handle.address().get();
-            // The kernel filters by the header, whereas the builder's filters would read every address of the host.
-            let header = &mut request.message_mut().header;
-            header.family = AddressFamily::Inet;
-            header.index = self.index;
-            request.execute()
+            handle.address().dump().match_family(AddressFamily::Inet).match_ifindex(self.index).execute()
         });
         if addresses.map_err(os_error)?.is_empty() {
             return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
@@ -142,7 +138,8 @@ fn remove_if_parked(rtnl: &Rtnl, name: &str) {
     if let Ok(link) = read_link(rtnl, name)
         && link.flags.contains(LinkFlags::Up)
         && !is_attached(&link)
-        && let Err(e) = rtnl.change(format!("deleting {name}"), |handle| handle.link().del(link.index).execute())
+        && let Err(e) =
+            rtnl.change(format!("deleting {name}"), |handle| handle.link().del_ifindex(link.index).execute())
     {
         tracing::warn!("cannot delete an unused tunnel device: {e}");
     }
@@ -211,8 +208,8 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
     let value = if all == 0 { 0 } else { loose.value() };
     sysctl::require(&[(loose, value)]).map_err(io::Error::other)?;
     // The queue length is set first, because some qdiscs take their limit from it when the link comes up.
-    let sizes = LinkUnspec::new_with_index(index).mtu(mtu.into()).txqueuelen(QUEUE_PACKETS);
-    let flags = LinkUnspec::new_with_index(index).up().arp(false).multicast(false);
+    let sizes = LinkUnspec::new_with_ifindex(index).mtu(mtu.into()).txqueuelen(QUEUE_PACKETS);
+    let flags = LinkUnspec::new_with_ifindex(index).up().arp(false).multicast(false);
     [sizes, flags].into_iter().try_for_each(|change| {
         let attempted = format!("setting up tunnel device {name}");
         rtnl.change(attempted, |handle| handle.link().set(change.build()).execute()).map_err(os_error)
@@ -226,7 +223,7 @@ fn set_up(rtnl: &Rtnl, index: u32, name: &str, mtu: u16) -> io::Result<()> {
 /// without an IPv4 address (`fib_validate_source`). Replies from the tunnel would fail that check.
 fn add_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
     let added = rtnl.change("adding the address of the tunnel device".to_owned(), |handle| {
-        let mut request = handle.address().add(index, alias_network(Family::V4).network(), 32).replace();
+        let mut request = handle.address().replace_ip(index, alias_network(Family::V4).network(), 32);
         // With host scope, the address is never chosen as the source of packets that leave by the device.
         request.message_mut().header.scope = AddressScope::Host;
         request.execute()
@@ -235,7 +232,7 @@ fn add_address(rtnl: &Rtnl, index: u32) -> io::Result<()> {
 }
 
 fn read_link(rtnl: &Rtnl, name: &str) -> io::Result<LinkHeader> {
-    let found = rtnl.list("reading the tunnel device", |handle| handle.link().get().match_name(name).execute());
+    let found = rtnl.list("reading the tunnel device", |handle| link_named(&handle, name));
     let link = found.map_err(os_error)?.pop().ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
     Ok(link.header)
 }

@@ -13,7 +13,7 @@ const STRICT_FILTER: u8 = 1;
 
 pub(crate) fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelError> {
     let mut found = BTreeMap::new();
-    for message in rtnl.list("reading links", |handle| handle.link().get().execute())? {
+    for message in rtnl.list("reading links", |handle| handle.link().dump().execute())? {
         let Some((index, link)) = link::parse_link(&message) else { continue };
         let counters = message.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::Other(other) => opaque::bytes(other, libc::IFLA_STATS64),

@@ -2,7 +2,7 @@
 
 use super::{conntrack::ProbedConnection, netlink::Netlink, nflog, nft};
 use arctic_host::kernel::{DELIVERY_CHAIN, KernelError, TABLE_TUNNEL, VERDICTS_GROUP};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::io;
 
 pub use nflog::Logged;

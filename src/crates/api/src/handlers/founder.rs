@@ -28,7 +28,7 @@ pub(super) async fn admit(r: &Request) -> Result<Option<IpAddr>, Refused> {
 
     let (config, client) = (r.node().config(), r.source.to_canonical());
     let place = place_of(r, client).await?;
-    let founder = Some(client).filter(|_| place != Place::Root);
+    let founder = (place != Place::Root).then_some(client);
     let reason = match (&config.bootstrap_from, place) {
         (Some(listed), _) if listed.names(client) => return Ok(founder),
         (Some(listed), _) if !listed.contains(client) => {

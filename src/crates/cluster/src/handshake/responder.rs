@@ -48,7 +48,7 @@ impl PendingReverse {
             is_name && matches!(failure, Some(Reason::NameNotFound | Reason::NotAnotherHost))
         };
         let called_all = answers.len() == self.endpoints.len();
-        let seen_at = || Some(&self.seen_at).filter(|_| called_all && answers.iter().all(is_unusable_name));
+        let seen_at = || (called_all && answers.iter().all(is_unusable_name)).then_some(&self.seen_at);
         self.endpoints.get(answers.len()).or_else(seen_at)
     }
 

@@ -58,20 +58,48 @@ macro_rules! id {
     };
 }
 
-id!(/// The ID of a peer.
-    PeerId, "peer", "peer");
-id!(/// The ID of a cluster. When two clusters merge, the smaller ID is kept.
-    ClusterId, "clu", "cluster");
-id!(/// The ID of a service. Its first 15 characters are the name of the service's interface.
-    ServiceId, "svc", "service");
-id!(/// The ID of a client credential.
-    ClientId, "cli", "client");
-id!(/// The ID of one issued license document.
-    LicenseId, "lic", "license");
-id!(/// The ID of the customer to whom a license was issued. All peers of a cluster must have the same customer.
-    CustomerId, "cust", "customer");
-id!(/// The ID of one HTTP request.
-    RequestId, "req", "request");
+id!(
+    /// The ID of a peer.
+    PeerId,
+    "peer",
+    "peer"
+);
+id!(
+    /// The ID of a cluster. When two clusters merge, the smaller ID is kept.
+    ClusterId,
+    "clu",
+    "cluster"
+);
+id!(
+    /// The ID of a service. Its first 15 characters are the name of the service's interface.
+    ServiceId,
+    "svc",
+    "service"
+);
+id!(
+    /// The ID of a client credential.
+    ClientId,
+    "cli",
+    "client"
+);
+id!(
+    /// The ID of one issued license document.
+    LicenseId,
+    "lic",
+    "license"
+);
+id!(
+    /// The ID of the customer to whom a license was issued. All peers of a cluster must have the same customer.
+    CustomerId,
+    "cust",
+    "customer"
+);
+id!(
+    /// The ID of one HTTP request.
+    RequestId,
+    "req",
+    "request"
+);
 
 /// The first four of the ten random bytes in the id of a restricted member.
 const RESTRICTED_MARK: [u8; 4] = *b"rstr";

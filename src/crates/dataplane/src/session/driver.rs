@@ -453,7 +453,7 @@ impl State {
 
     /// Drains the peer's events. Returns the wakers of streams that can go on, answers echo probes, and keeps the rest for the
     /// pass.
-    fn sort_events(&mut self) -> SmallVec<[Waker; 4]> {
+    fn sort_events(&mut self) -> SmallVec<Waker, 4> {
         let mut woken = SmallVec::new();
         while let Some(event) = self.peer.poll_event() {
             match event {

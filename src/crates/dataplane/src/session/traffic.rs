@@ -55,7 +55,7 @@ pub(crate) struct Treatment {
 
 /// The peers for which IP packets have been queued since the last [`Sessions::flush`].
 #[derive(Default)]
-pub(crate) struct Unflushed(smallvec::SmallVec<[Arc<Driver>; 2]>);
+pub(crate) struct Unflushed(smallvec::SmallVec<Arc<Driver>, 2>);
 
 impl Sessions {
     // ---- streams

@@ -11,7 +11,7 @@ pub use reopened::Reopened;
 use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
 use arctic_host::kernel::{FlowFilter, KernelError, Label, MarkMask, NewMark, OpenFlow, TrackedFlow};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
 /// The conntrack message type that changes or creates an entry (`IPCTNL_MSG_CT_NEW`).

@@ -7,7 +7,7 @@ use crate::{
     synack::tcp_ends,
 };
 use arctic_host::kernel::REOPENED_GROUP;
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::{io, net::SocketAddr};
 
 /// The listener of the nflog group for such SYNs. Dropping it leaves the group to another process.

@@ -10,7 +10,7 @@ use arctic_core::wire::ip::{self, UDP};
 use arctic_host::kernel::{Family, KernelError, OuterPackets};
 use ipnet::IpNet;
 use libc::{IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_LINK_NETNSID, IFLA_LINKINFO};
-use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_ROUTE};
+use libc::{NETLINK_GENERIC, NETLINK_ROUTE};
 use std::collections::BTreeSet;
 
 const READING: &str = "reading the tunnel of a line";

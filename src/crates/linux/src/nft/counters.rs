@@ -11,7 +11,7 @@ use crate::{
 };
 use arctic_core::model::{CollectMap, lock};
 use arctic_host::kernel::{Counts, KernelError, Table};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::{collections::BTreeSet, sync::Mutex};
 
 /// The names of the temporary tables. Their number limits how many probes are traced at once.

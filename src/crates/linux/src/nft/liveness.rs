@@ -9,7 +9,7 @@ use crate::{
     sockets::set_priority,
 };
 use arctic_host::kernel::{Elements, KernelError, RENEWING_PRIORITY, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use socket2::{Domain, Socket, Type};
 use std::{
     io,

@@ -57,7 +57,7 @@ fn hide_from_ipv4(rtnl: &Rtnl, index: u32) -> Result<(), KernelError> {
         w.nested(IFLA_INET_CONF, |w| w.bytes(IPV4_DEVCONF_IGNORE_ROUTES_WITH_LINKDOWN, &1u32.to_ne_bytes()));
     });
     let attribute = LinkAttribute::Other(DefaultNla::new(libc::IFLA_AF_SPEC, settings.bytes));
-    let request = LinkUnspec::new_with_index(index).append_extra_attribute(attribute).build();
+    let request = LinkUnspec::new_with_ifindex(index).append_attribute(attribute).build();
     rtnl.change(format!("setting {key} to 1"), |handle| handle.link().set(request).execute())
 }
 

@@ -1,6 +1,7 @@
 //! Reads the routes that other programs have given the host, and asks the kernel where an address leads.
 
 use super::route::{self, gateway};
+use crate::rtnl::ROUTE_HEADER_BYTES;
 use crate::{
     failed, netlink,
     rtnl::{Rtnl, address_family, attribute, opaque},
@@ -10,11 +11,12 @@ use arctic_core::{
     wire::ip,
 };
 use arctic_host::kernel::{Family, KernelError};
+use futures_util::{TryStreamExt, stream};
 use ipnet::IpNet;
+use rtnetlink::packet_route::route::RouteNextHopAttribute;
 use rtnetlink::{
-    RouteMessageBuilder,
-    packet_core::Emitable,
-    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
+    Handle, RouteLookupRequest,
+    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType},
 };
 use std::net::IpAddr;
 
@@ -23,13 +25,14 @@ use std::net::IpAddr;
 pub(crate) fn read(rtnl: &Rtnl) -> Result<Vec<KernelRoute>, KernelError> {
     let keep = |route: &[u8]| {
         let Ok(header) = RouteHeader::parse(route) else { return false };
-        let dest = route.get(header.buffer_len()..).and_then(|rest| netlink::attribute(rest, libc::RTA_DST));
+        let dest = route.get(ROUTE_HEADER_BYTES..).and_then(|rest| netlink::attribute(rest, libc::RTA_DST));
         listed_network(&header, dest).is_some()
     };
     let mut found = vec![];
     for family in Family::BOTH {
-        let all = query(family).build();
-        let routes = rtnl.list_where("reading routes", keep, |handle| handle.route().get(all.clone()).execute())?;
+        let routes = rtnl.list_where("reading routes", keep, |handle| {
+            handle.route().dump().match_family(address_family(family)).execute()
+        })?;
         found.extend(routes.iter().filter_map(parse));
     }
     Ok(found)
@@ -43,7 +46,10 @@ pub(crate) fn parse(route: &RouteMessage) -> Option<KernelRoute> {
     });
     let network = listed_network(&route.header, dest.as_deref())?;
     let hops = attribute!(route.attributes, RouteAttribute::MultiPath).into_iter().flatten();
-    let hops = hops.map(|hop| NextHop { link: hop.interface_index, gateway: gateway(&hop.attributes) });
+    let hops = hops.map(|hop| NextHop {
+        link: hop.interface_index,
+        gateway: attribute!(hop.attributes, RouteNextHopAttribute::Gateway).and_then(route::ip_address),
+    });
     Some(KernelRoute {
         network,
         table: route::table_of(route)?,
@@ -77,11 +83,14 @@ pub fn is_delivered_locally(ip: IpAddr) -> Result<bool, KernelError> {
 
 pub(crate) fn look_up(rtnl: &Rtnl, ip: IpAddr, mark: u32) -> Result<Option<RouteMessage>, KernelError> {
     let ip = ip.to_canonical();
-    let mut request = query(Family::of(ip)).build();
+    let mut request = RouteMessage::default();
+    request.header.address_family = address_family(Family::of(ip));
     request.header.destination_prefix_length = IpNet::from(ip).prefix_len();
     request.attributes.push(RouteAttribute::Destination(ip.into()));
     request.attributes.extend((mark != 0).then_some(RouteAttribute::Mark(mark)));
-    match rtnl.list("looking up a route", |handle| handle.route().get(request.clone()).execute()) {
+    let ask =
+        |handle: Handle| stream::iter([handle.route().lookup(request.clone())]).map_ok(RouteLookupRequest::execute);
+    match rtnl.list("looking up a route", |handle| ask(handle).try_flatten()) {
         Err(e) if means_no_route(&e) => Ok(None),
         found => Ok(found?.pop()),
     }
@@ -90,11 +99,6 @@ pub(crate) fn look_up(rtnl: &Rtnl, ip: IpAddr, mark: u32) -> Result<Option<Route
 /// Returns whether a lookup has found no route, or one of the types unreachable, prohibit and blackhole.
 pub(super) fn means_no_route(error: &KernelError) -> bool {
     matches!(error.errno, Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL))
-}
-
-/// Returns a request that restricts neither the table, nor the protocol, nor the type of the routes.
-pub(crate) fn query(family: Family) -> RouteMessageBuilder {
-    route::builder(family, 0).protocol(RouteProtocol::Unspec).kind(RouteType::Unspec)
 }
 
 pub(crate) fn only_hop(route: &RouteMessage) -> Option<NextHop> {

@@ -1,6 +1,7 @@
 //! Reads the host's routes, policy rules and name servers whose traffic a route for everything leaves to plain routing.
 
-use super::{host_routes, rule};
+use super::rule;
+use crate::rtnl::ROUTE_HEADER_BYTES;
 use crate::{
     dns, netlink,
     rtnl::{Rtnl, address_family},
@@ -12,13 +13,10 @@ use arctic_core::{
 };
 use arctic_host::kernel::{Family, HostRoute, HostRouting, KernelError, POLICY_PROTOCOL};
 use ipnet::IpNet;
-use rtnetlink::{
-    packet_core::Emitable,
-    packet_route::{
-        AddressFamily,
-        address::AddressHeaderFlags,
-        route::{RouteHeader, RouteProtocol, RouteType},
-    },
+use rtnetlink::packet_route::{
+    AddressFamily,
+    address::AddressHeaderFlags,
+    route::{RouteHeader, RouteProtocol, RouteType},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -82,10 +80,11 @@ impl Reader {
                 found.borrow_mut().extend(parsed.filter(|(route, _)| fits(route)));
                 false
             };
-            let all = host_routes::query(family).build();
-            rtnl.list_where("reading routes", collect, |handle| handle.route().get(all.clone()).execute())?;
+            rtnl.list_where("reading routes", collect, |handle| {
+                handle.route().dump().match_family(address_family(family)).execute()
+            })?;
         }
-        let mut addresses = rtnl.list("reading addresses", |handle| handle.address().get().execute())?;
+        let mut addresses = rtnl.list("reading addresses", |handle| handle.address().dump().execute())?;
         addresses.retain(|a| {
             a.header.family == AddressFamily::Inet && !a.header.flags.contains(AddressHeaderFlags::Permanent)
         });
@@ -126,7 +125,7 @@ fn parse(family: Family, bytes: &[u8]) -> Option<(HostRoute, Origin)> {
     let is_throw = header.kind == RouteType::Throw;
     let decides =
         matches!(header.kind, RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit);
-    let attributes = bytes.get(header.buffer_len()..).filter(|_| decides || is_throw)?;
+    let attributes = bytes.get(ROUTE_HEADER_BYTES..).filter(|_| decides || is_throw)?;
     let value = |kind| netlink::attribute(attributes, kind);
     let number = |kind| value(kind)?.first_chunk().copied().map(u32::from_ne_bytes);
     let address = value(libc::RTA_DST).map_or(Some(family.everything().addr()), ip::address)?;

@@ -118,7 +118,7 @@ pub(crate) fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<O
     }
     for name in [DEAD_END, decoy::NAME] {
         if let Some((index, _)) = writer.device(name).filter(|_| !is_needed) {
-            unless_gone(rtnl.change(format!("deleting {name}"), |handle| handle.link().del(index).execute()))?;
+            unless_gone(rtnl.change(format!("deleting {name}"), |handle| handle.link().del_ifindex(index).execute()))?;
         }
     }
     dead_end.and(decoy).and(in_other_tables).map(|_| writer.outcome)
@@ -156,7 +156,7 @@ impl Writer<'_> {
 
         if self.device(decoy::NAME).is_some_and(|(_, link)| link.connected) {
             let attempted = format!("turning off the carrier of {}", decoy::NAME);
-            let request = LinkUnspec::new_with_index(index).carrier(false).build();
+            let request = LinkUnspec::new_with_ifindex(index).carrier(false).build();
             self.rtnl.change(attempted, |handle| handle.link().set(request).execute())?;
         }
         Ok(index)
@@ -175,7 +175,7 @@ impl Writer<'_> {
         let (index, link) = self.device(name).ok_or_else(|| KernelError::from_errno(attempted(), libc::ENODEV))?;
         if !link.up {
             sysctl::set_optional(&format!("net/ipv6/conf/{name}/addr_gen_mode"), NO_LINK_LOCAL_ADDRESS);
-            let up = LinkUnspec::new_with_index(index).arp(false).multicast(false).up().build();
+            let up = LinkUnspec::new_with_ifindex(index).arp(false).multicast(false).up().build();
             self.rtnl.change(format!("setting {name} up"), |handle| handle.link().set(up).execute())?;
             self.host = link::read(self.rtnl)?;
             self.outcome.has_changed = true;
@@ -336,10 +336,7 @@ impl Writer<'_> {
         }
         for (key, target) in wanted.iter().filter(|(key, target)| found.get(key).map(target_of) != Some(**target)) {
             let route = message(*key, *target);
-            match self
-                .rtnl
-                .change(format!("adding route {key:?}"), |handle| handle.route().add(route).replace().execute())
-            {
+            match self.rtnl.change(format!("adding route {key:?}"), |handle| handle.route().replace(route).execute()) {
                 // The source address or the decoy may have just gone. The other routes lock without this one.
                 Err(e) if !key.is_essential() => tracing::debug!("{e}"),
                 added => added?,

@@ -1,6 +1,7 @@
 //! Keeps a summary of the main routing table, which stays small and cheap even if the table holds a full BGP feed.
 
 use super::route;
+use crate::rtnl::ROUTE_HEADER_BYTES;
 use crate::{
     netlink::{self, NLM_F_DUMP, Netlink},
     rtnl::{Rtnl, address_family},
@@ -13,10 +14,7 @@ use arctic_core::{
 };
 use arctic_host::kernel::{DefaultRoute, Family, KernelError};
 use ipnet::IpNet;
-use rtnetlink::{
-    packet_core::Emitable,
-    packet_route::route::{RouteHeader, RouteProtocol, RouteType},
-};
+use rtnetlink::packet_route::route::{RouteHeader, RouteProtocol, RouteType};
 use std::{
     cell::{LazyCell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -109,7 +107,7 @@ impl MainTable {
     fn add(&mut self, family: Family, route: &[u8], links_of: impl Fn(u32) -> Option<Vec<u32>>) -> Option<()> {
         let header = RouteHeader::parse(route).ok().filter(|h| h.address_family == address_family(family))?;
         self.routes += 1;
-        let attributes = route.get(header.buffer_len()..).filter(|_| header.kind == RouteType::Unicast)?;
+        let attributes = route.get(ROUTE_HEADER_BYTES..).filter(|_| header.kind == RouteType::Unicast)?;
         let value = |kind| netlink::attribute(attributes, kind);
         let number = |kind| number_of(value(kind)?);
         let network =
@@ -176,7 +174,7 @@ fn links_of_hops(mut hops: &[u8]) -> impl Iterator<Item = u32> {
 /// Returns the interfaces of each nexthop object. With `nexthop_compat_mode=0`, a route names only its object.
 fn nexthop_objects() -> Result<BTreeMap<u32, Vec<u32>>, KernelError> {
     let attempted = "reading nexthop objects";
-    let socket = Netlink::open(netlink_sys::protocols::NETLINK_ROUTE).map_err(|e| crate::failed(attempted, &e))?;
+    let socket = Netlink::open(libc::NETLINK_ROUTE).map_err(|e| crate::failed(attempted, &e))?;
     let listed = socket.list(RTM_GETNEXTHOP, NLM_F_DUMP, attempted, |w| w.raw(&[0; NEXTHOP_BYTES]))?;
     let number = |object: &[u8], kind| number_of(netlink::attribute(object, kind)?);
     let objects = listed.iter().filter_map(|message| message.payload.get(NEXTHOP_BYTES..));

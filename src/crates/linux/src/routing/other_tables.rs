@@ -1,6 +1,7 @@
 //! Reads the networks that other programs route outside the main table, as a mesh VPN does for its peers.
 
 use super::{route, rule};
+use crate::rtnl::ROUTE_HEADER_BYTES;
 use crate::{
     failed,
     netlink::{self, NLM_F_DUMP, NLM_F_REQUEST, Writer},
@@ -10,10 +11,7 @@ use crate::{
 use arctic_core::wire::ip;
 use arctic_host::kernel::{Family, KernelError};
 use ipnet::IpNet;
-use rtnetlink::{
-    packet_core::Emitable,
-    packet_route::route::{RouteHeader, RouteType},
-};
+use rtnetlink::packet_route::route::{RouteHeader, RouteType};
 use std::{collections::BTreeSet, io};
 
 /// A table with more routes than this is left out, and is not read to its end. It may hold a full BGP feed.
@@ -40,16 +38,15 @@ pub(crate) fn networks(rtnl: &Rtnl) -> Result<BTreeSet<IpNet>, KernelError> {
 fn networks_in(family: Family, table: u32) -> io::Result<Vec<IpNet>> {
     let mut request = Writer::default();
     request.message(libc::RTM_GETROUTE, NLM_F_REQUEST | NLM_F_DUMP, 0, |w| {
-        let header = RouteHeader { address_family: address_family(family), ..RouteHeader::default() };
-        let mut bytes = vec![0; header.buffer_len()];
-        header.emit(&mut bytes);
-        w.raw(&bytes);
+        let mut header = [0; ROUTE_HEADER_BYTES];
+        header[0] = address_family(family).into();
+        w.raw(&header);
         w.bytes(libc::RTA_TABLE, &table.to_ne_bytes());
     });
 
     // The only way to abandon a dump is to close its socket, so each table gets its own.
-    let dump = NetlinkSocket::open(netlink_sys::protocols::NETLINK_ROUTE)?;
-    dump.socket.set_netlink_get_strict_chk(true)?;
+    let dump = NetlinkSocket::open(libc::NETLINK_ROUTE)?;
+    dump.socket.set_netlink_strict_chk(true)?;
     dump.send(&request.bytes)?;
 
     let mut routes = vec![];
@@ -70,6 +67,6 @@ fn networks_in(family: Family, table: u32) -> io::Result<Vec<IpNet>> {
 
 fn unicast_network(route: &[u8]) -> Option<IpNet> {
     let header = RouteHeader::parse(route).ok().filter(|header| header.kind == RouteType::Unicast)?;
-    let dest = netlink::attribute(route.get(header.buffer_len()..)?, libc::RTA_DST)?;
+    let dest = netlink::attribute(route.get(ROUTE_HEADER_BYTES..)?, libc::RTA_DST)?;
     IpNet::new(ip::address(dest)?, header.destination_prefix_length).ok()
 }

@@ -4,9 +4,7 @@ use crate::rtnl::{Rtnl, address_family, attribute};
 use arctic_host::kernel::{Family, KernelError, LOCK_TABLES, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
 use rtnetlink::{
     RouteMessageBuilder,
-    packet_route::route::{
-        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
-    },
+    packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType},
 };
 use std::net::IpAddr;
 
@@ -34,16 +32,13 @@ pub(crate) fn list(
     keep: impl Fn(&[u8]) -> bool,
     attempted: &str,
 ) -> Result<Vec<RouteMessage>, KernelError> {
-    // The builder's defaults would restrict the dump to static unicast routes.
-    let filter = builder(family, table).protocol(RouteProtocol::Unspec).kind(RouteType::Unspec).build();
-    let mut routes = rtnl.list_where(attempted, keep, |handle| handle.route().get(filter.clone()).execute())?;
-    // If the family is disabled, the kernel lists the routes of all other families instead.
-    routes.retain(|route| route.header.address_family == address_family(family) && table_of(route) == Some(table));
-    Ok(routes)
+    rtnl.list_where(attempted, keep, |handle| {
+        handle.route().dump().match_family(address_family(family)).match_table(table).execute()
+    })
 }
 
-pub(crate) fn builder(family: Family, table: u32) -> RouteMessageBuilder {
-    let mut builder = RouteMessageBuilder::<IpAddr>::new().table_id(table);
+pub(crate) fn builder(family: Family, table: u32) -> RouteMessageBuilder<IpAddr> {
+    let mut builder = RouteMessageBuilder::<IpAddr>::new_static().table_id(table);
     builder.get_mut().header.address_family = address_family(family);
     builder
 }
@@ -90,7 +85,11 @@ pub(crate) fn table_of(route: &RouteMessage) -> Option<u32> {
 }
 
 pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
-    match attribute!(attributes, RouteAttribute::Gateway)? {
+    attribute!(attributes, RouteAttribute::Gateway).and_then(ip_address)
+}
+
+pub(super) fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
         RouteAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         RouteAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
         _ => None,

@@ -8,22 +8,24 @@ use arctic_host::kernel::{
 };
 use ipnet::IpNet;
 use rtnetlink::{
-    IpVersion,
-    packet_core::{DefaultNla, Nla},
+    RuleMessageBuilder,
+    packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, Nla},
     packet_route::{
         IpProtocol,
         route::RouteHeader,
         rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
     },
 };
+use std::net::IpAddr;
 
-/// Attributes from `linux/fib_rules.h` that the library does not know, or cannot always decode.
+/// Attributes from `linux/fib_rules.h` for which the library has no public constants.
 const FRA_IIFNAME: u16 = 3;
 const FRA_OIFNAME: u16 = 17;
 const FRA_DSCP: u16 = 25;
 const FRA_FLOWLABEL: u16 = 26;
-const FRA_SPORT_MASK: u16 = 28;
-const FRA_DPORT_MASK: u16 = 29;
+/// The port masks that select the upper half of all ports by their top bit.
+const UPPER_SOURCE_PORTS: RuleAttribute = RuleAttribute::SourcePortMask(LockSelector::UPPER_PORTS.0);
+const UPPER_DEST_PORTS: RuleAttribute = RuleAttribute::DestinationPortMask(LockSelector::UPPER_PORTS.0);
 const MAIN_PRIORITY: u32 = 32_766;
 
 /// Returns Arctic's policy rules of one address family, each with the netlink message that `delete` needs.
@@ -36,7 +38,7 @@ pub(crate) fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleM
 /// traffic of a VRF.
 pub(crate) fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
-        let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
+        let is_for_vrfs = rule.0.attributes.contains(&RuleAttribute::L3MDev);
         !rule.is_ours()
             && !rule.is_spare()
             && !rule.is_of_lock()
@@ -78,39 +80,33 @@ pub(crate) fn read_selective(rtnl: &Rtnl, family: Family) -> Result<Vec<HostRule
 }
 
 fn list(rtnl: &Rtnl, family: Family) -> Result<Vec<Listed>, KernelError> {
-    let version = match family {
-        Family::V4 => IpVersion::V4,
-        Family::V6 => IpVersion::V6,
-    };
-    let rules = rtnl.list("reading policy rules", |handle| handle.rule().get(version.clone()).execute())?;
+    let rules = rtnl
+        .list("reading policy rules", |handle| handle.rule().dump().match_family(address_family(family)).execute())?;
     let of_family = rules.into_iter().filter(|rule| rule.header.family == address_family(family)).map(Listed);
     // The rule of an inline server has its own owner, and matches none of a gateway's packets.
     Ok(of_family.filter(|rule| rule.protocol() != crate::wire::RULE_PROTOCOL).collect())
 }
 
+/// Begins one of Arctic's policy rules. It looks up a table, but names none yet.
+pub(super) fn builder(family: Family, priority: u32) -> RuleMessageBuilder<IpAddr> {
+    let mut builder = RuleMessageBuilder::<IpAddr>::new().table_id(RouteHeader::RT_TABLE_UNSPEC.into());
+    builder.get_mut().header.family = address_family(family);
+    builder.priority(priority).protocol(POLICY_PROTOCOL.into())
+}
+
 pub(crate) fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Result<(), KernelError> {
-    rtnl.change(format!("adding {family:?} policy rule {priority}"), |handle| {
-        let mut request = handle.rule().add().priority(priority);
-        let RuleMessage { header, attributes, .. } = request.message_mut();
-        header.family = address_family(family);
-        // Clear the table, because the builder sets the main table by default.
-        header.table = RouteHeader::RT_TABLE_UNSPEC;
-        attributes.push(RuleAttribute::Protocol(POLICY_PROTOCOL.into()));
-        let request = match rule {
-            PolicyRule::Lookup { value, mask, table } => {
-                attributes.push(RuleAttribute::FwMask(mask));
-                request.fw_mark(value).action(RuleAction::ToTable).table_id(table)
-            }
-            PolicyRule::LookupDest { net, table } => {
-                attributes.extend((priority == POLICY_LAST_RESORT).then_some(RuleAttribute::FwMask(u32::MAX)));
-                header.dst_len = net.prefix_len();
-                attributes.push(RuleAttribute::Destination(net.network()));
-                request.action(RuleAction::ToTable).table_id(table)
-            }
-            PolicyRule::Unknown => request.action(RuleAction::Nop),
-        };
-        request.execute()
-    })
+    let builder = builder(family, priority);
+    let mut message = match rule {
+        PolicyRule::Lookup { value, mask, table } => builder.fw_mark(value).fw_mask(mask).table_id(table).build(),
+        PolicyRule::LookupDest { table, .. } => builder.table_id(table).build(),
+        PolicyRule::Unknown => builder.action(RuleAction::Nop).build(),
+    };
+    if let PolicyRule::LookupDest { net, .. } = rule {
+        message.header.dst_len = net.prefix_len();
+        message.attributes.push(RuleAttribute::Destination(net.network()));
+        message.attributes.extend((priority == POLICY_LAST_RESORT).then_some(RuleAttribute::FwMask(u32::MAX)));
+    }
+    rtnl.change(format!("adding {family:?} policy rule {priority}"), |handle| handle.rule().add(message).execute())
 }
 
 /// Deletes a policy rule from the kernel, identifying it by the netlink message in which the kernel listed it.
@@ -154,11 +150,10 @@ pub(crate) fn read_copyable(rtnl: &Rtnl) -> Result<Vec<LockRule>, KernelError> {
 pub(crate) fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
     let LockRule { family, priority, selector, action } = rule.clone();
     rtnl.change(format!("adding {family:?} policy rule {priority} of the routing lock"), |handle| {
-        // Without `replace`, the kernel refuses a rule if another one has all of its conditions and further ones.
-        let mut request = handle.rule().add().priority(priority).replace();
+        // With `NLM_F_EXCL`, the kernel refuses a rule if another one has all of its conditions and further ones.
+        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
+        let mut request = handle.rule().add(builder(family, priority).build()).set_flags(flags);
         let RuleMessage { header, attributes, .. } = request.message_mut();
-        header.family = address_family(family);
-        header.table = RouteHeader::RT_TABLE_UNSPEC;
         header.src_len = selector.source.map_or(0, |net| net.prefix_len());
         header.dst_len = selector.dest.map_or(0, |net| net.prefix_len());
         let (kind, target) = match action {
@@ -169,18 +164,18 @@ pub(crate) fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> 
         let conditions = [
             selector.source.map(|net| RuleAttribute::Source(net.network())),
             selector.dest.map(|net| RuleAttribute::Destination(net.network())),
-            selector.enters_by.map(RuleAttribute::Iifname),
-            selector.leaves_by.map(RuleAttribute::Oifname),
+            selector.enters_by.map(RuleAttribute::IifName),
+            selector.leaves_by.map(RuleAttribute::OifName),
             selector.mark.map(|(value, _)| RuleAttribute::FwMark(value)),
             selector.mark.map(|(_, mask)| RuleAttribute::FwMask(mask)),
             selector.protocol.map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
             selector.source_ports.map(port_range).map(RuleAttribute::SourcePortRange),
             selector.dest_ports.map(port_range).map(RuleAttribute::DestinationPortRange),
-            (selector.source_ports == Some(LockSelector::UPPER_PORTS)).then(|| upper_ports_mask(FRA_SPORT_MASK)),
-            (selector.dest_ports == Some(LockSelector::UPPER_PORTS)).then(|| upper_ports_mask(FRA_DPORT_MASK)),
+            (selector.source_ports == Some(LockSelector::UPPER_PORTS)).then_some(UPPER_SOURCE_PORTS),
+            (selector.dest_ports == Some(LockSelector::UPPER_PORTS)).then_some(UPPER_DEST_PORTS),
             suppressed_group(rule).map(RuleAttribute::SuppressIfGroup),
         ];
-        attributes.extend([target, RuleAttribute::Protocol(POLICY_PROTOCOL.into())]);
+        attributes.push(target);
         attributes.extend(conditions.into_iter().flatten());
         request.execute()
     })
@@ -189,12 +184,7 @@ pub(crate) fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> 
 /// Returns the range as the kernel takes it. A rule with a port mask names only its first port.
 fn port_range(ports: (u16, u16)) -> RulePortRange {
     let (start, end) = ports;
-    RulePortRange { start, end: if ports == LockSelector::UPPER_PORTS { start } else { end } }
-}
-
-fn upper_ports_mask(kind: u16) -> RuleAttribute {
-    let (top_bit, _) = LockSelector::UPPER_PORTS;
-    RuleAttribute::Other(DefaultNla::new(kind, top_bit.to_ne_bytes().into()))
+    RulePortRange::new(start, if ports == LockSelector::UPPER_PORTS { start } else { end })
 }
 
 /// Returns the interface group whose routes a rule of the routing lock rejects.
@@ -231,7 +221,7 @@ impl Listed {
     /// Returns the interface name in the attribute `FRA_IIFNAME` or `FRA_OIFNAME`.
     fn interface(&self, kind: u16) -> Option<String> {
         self.0.attributes.iter().find_map(|attribute| match attribute {
-            RuleAttribute::Iifname(name) | RuleAttribute::Oifname(name) if attribute.kind() == kind => {
+            RuleAttribute::IifName(name) | RuleAttribute::OifName(name) if attribute.kind() == kind => {
                 Some(name.clone())
             }
             RuleAttribute::Other(other) => opaque::text(other, kind),
@@ -246,7 +236,7 @@ impl Listed {
             RuleAttribute::TunId(_)
             | RuleAttribute::UidRange(_)
             | RuleAttribute::SourcePortRange(_)
-            | RuleAttribute::L3MDev(true) => true,
+            | RuleAttribute::L3MDev => true,
             other => [FRA_DSCP, FRA_FLOWLABEL, FRA_OIFNAME].contains(&other.kind()),
         };
         if self.is_inverted() || self.0.header.tos != 0 || self.0.attributes.iter().any(is_unknown) {
@@ -293,8 +283,8 @@ impl Listed {
         if self.is_inverted() || header.tos != 0 || has_user || self.suppressed_prefix_length().is_some() {
             return None;
         }
-        let ports = |range: &RulePortRange, mask_kind| {
-            let has_mask = attributes.contains(&upper_ports_mask(mask_kind));
+        let ports = |range: &RulePortRange, mask| {
+            let has_mask = attributes.contains(&mask);
             if has_mask { LockSelector::UPPER_PORTS } else { (range.start, range.end) }
         };
         let selector = LockSelector {
@@ -303,11 +293,12 @@ impl Listed {
             enters_by: self.interface(FRA_IIFNAME),
             leaves_by: self.interface(FRA_OIFNAME),
             mark: self.mark(),
-            protocol: attribute!(attributes, RuleAttribute::IpProtocol).map(|protocol| (*protocol).into()),
+            protocol: attribute!(attributes, RuleAttribute::IpProtocol)
+                .and_then(|protocol| u8::try_from(*protocol).ok()),
             source_ports: attribute!(attributes, RuleAttribute::SourcePortRange)
-                .map(|range| ports(range, FRA_SPORT_MASK)),
+                .map(|range| ports(range, UPPER_SOURCE_PORTS)),
             dest_ports: attribute!(attributes, RuleAttribute::DestinationPortRange)
-                .map(|range| ports(range, FRA_DPORT_MASK)),
+                .map(|range| ports(range, UPPER_DEST_PORTS)),
         };
         let goto = attribute!(attributes, RuleAttribute::Goto).copied().map(LockAction::Goto);
         let action = self.table().map(LockAction::Lookup).or(goto)?;
@@ -365,7 +356,7 @@ impl Listed {
         let action = match (self.0.header.action, attribute!(self.0.attributes, RuleAttribute::Goto)) {
             (RuleAction::ToTable, _) => format!("lookup {}", self.table().unwrap_or(0)),
             (RuleAction::Goto, Some(priority)) => format!("goto {priority}"),
-            (RuleAction::Blackhole, _) => "blackhole".to_owned(),
+            (RuleAction::BlackHole, _) => "blackhole".to_owned(),
             (RuleAction::Unreachable, _) => "unreachable".to_owned(),
             (RuleAction::Prohibit, _) => "prohibit".to_owned(),
             (other, _) => format!("action {}", u8::from(other)),

@@ -9,7 +9,7 @@ use crate::{
 };
 use arctic_core::wire::ip::{TCP, octets};
 use arctic_host::kernel::KernelError;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use rustix::net::netdevice::index_to_name;
 use std::{
     net::{IpAddr, SocketAddr},

@@ -7,15 +7,12 @@ use super::{
     host_routes::{next_hop, only_hop},
     route, rule,
 };
-use crate::{
-    net::FAR_AWAY,
-    rtnl::{Rtnl, address_family},
-};
+use crate::{net::FAR_AWAY, rtnl::Rtnl};
 use arctic_core::routing::NextHop;
 use arctic_host::kernel::{Family, KernelError, POLICY_PROTOCOL, alias_network};
 use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteFlags, RouteHeader, RouteType},
-    rule::{RuleAction, RuleAttribute},
+    rule::RuleAttribute,
 };
 use std::net::{Ipv6Addr, UdpSocket};
 
@@ -70,15 +67,13 @@ pub(crate) fn set(rtnl: &Rtnl, family: Family, hop: Option<NextHop>) -> Result<(
     let Some(NextHop { link, gateway }) = hop else { return Ok(()) };
     let mut route = route::builder(family, TABLE).protocol(POLICY_PROTOCOL.into()).output_interface(link).build();
     route.attributes.extend(gateway.map(|ip| RouteAttribute::Gateway(ip.into())));
-    route.header.flags.set(RouteFlags::Onlink, gateway.is_some_and(|ip| ip.is_ipv4()));
+    route.header.flags.set(RouteFlags::OnLink, gateway.is_some_and(|ip| ip.is_ipv4()));
     rtnl.change(attempted(), |handle| handle.route().add(route).execute())?;
     wanted.into_iter().try_for_each(|priority| {
         rtnl.change(attempted(), |handle| {
             let table = if priority == main { route::TABLE_MAIN } else { TABLE };
-            let mut request = handle.rule().add().priority(priority).action(RuleAction::ToTable).table_id(table);
+            let mut request = handle.rule().add(rule::builder(family, priority).table_id(table).build());
             let message = request.message_mut();
-            message.header.family = address_family(family);
-            message.attributes.push(RuleAttribute::Protocol(POLICY_PROTOCOL.into()));
             message.attributes.extend((priority == main).then_some(RuleAttribute::SuppressPrefixLen(0)));
             if priority == aliases {
                 message.header.src_len = alias_network(family).prefix_len();

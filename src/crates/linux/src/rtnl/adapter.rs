@@ -1,16 +1,15 @@
-//! The socket that the `rtnetlink` library reads and writes. It inspects each datagram first, and records what the
-//! library would ignore.
+//! The socket that the `rtnetlink` library reads and writes. It filters each datagram before the library decodes it.
 
-use super::opaque;
+use super::opaque::{self, ALIGNMENT};
 use crate::netlink_socket::NetlinkSocket;
-use bytes::BufMut;
+use libc::{NLMSG_DONE, NLMSG_ERROR};
 use rtnetlink::{
-    packet_core::{DoneBuffer, NLM_F_DUMP_INTR, NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer},
+    packet_core::{NLM_F_DUMP_INTR, NetlinkBuffer},
     sys::{AsyncSocket, Socket, SocketAddr},
 };
 use std::{
     cell::{Cell, RefCell},
-    io,
+    io::{self, Write},
     task::{Context, Poll},
 };
 
@@ -24,40 +23,30 @@ pub(crate) struct Observed {
     /// Whether a datagram was sent or received on the netlink socket. The caller resets this flag to detect when a
     /// request makes no more progress.
     pub is_active: bool,
-    /// The number of links, addresses, routes and rules that were passed to the `rtnetlink` library. A lower number of
-    /// decoded objects reveals that the library dropped some.
-    pub objects: usize,
     /// Whether a netlink message had the flag `NLM_F_DUMP_INTR`, which means that a concurrent change interrupted the
     /// dump.
     pub is_interrupted: bool,
-    /// The error with which `NLMSG_DONE` ended a dump.
-    pub dump_errno: Option<i32>,
-    /// An error of the netlink socket, kept here instead of being passed to the `rtnetlink` library. The library would
-    /// close its connection, and pending requests would then wrongly report success.
+    /// An error of the netlink socket, kept here instead of being passed to the `rtnetlink` library. Its caller
+    /// needs the error number.
     pub error: Option<io::Error>,
 }
 
 impl Observed {
-    /// Inspects a received netlink datagram for errors and interrupted dumps, and returns the messages that the
+    /// Inspects a received netlink datagram for an interrupted dump, and returns the messages that the
     /// `rtnetlink` library should decode.
     fn receive(&mut self, mut datagram: &[u8], keep: Filter) -> Vec<u8> {
         self.is_active = true;
         let mut passed = vec![];
-        while let Ok(message) = NetlinkBuffer::new_checked(datagram) {
+        while let Ok(message) = NetlinkBuffer::new(datagram) {
             let (start, length) = (passed.len(), message.length() as usize);
             self.is_interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
-            if message.message_type() == NLMSG_DONE {
-                let code = DoneBuffer::new_checked(message.payload()).map_or(0, |done| done.code());
-                self.dump_errno = (code != 0).then_some(code.saturating_neg());
-            }
-            if [NLMSG_DONE, NLMSG_ERROR].contains(&message.message_type()) {
+            if [NLMSG_DONE, NLMSG_ERROR].contains(&message.message_type().into()) {
                 passed.extend_from_slice(&datagram[..length]);
             } else if keep(message.payload()) {
                 passed.extend_from_slice(&datagram[..length]);
                 opaque::mark(&mut passed[start..]);
-                self.objects += 1;
             }
-            datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO.into())..).unwrap_or_default();
+            datagram = datagram.get(length.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         }
         passed
     }
@@ -87,11 +76,7 @@ impl AsyncSocket for Adapter<'_> {
         &self.socket.socket
     }
 
-    fn socket_mut(&mut self) -> &mut Socket {
-        &mut self.socket.socket
-    }
-
-    fn new(_protocol: isize) -> io::Result<Self> {
+    fn from_socket(_: Socket) -> io::Result<Self> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "the adapter can only borrow a socket that is already open"))
     }
 
@@ -110,14 +95,14 @@ impl AsyncSocket for Adapter<'_> {
         self.poll_send(cx, request)
     }
 
-    fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<()>> {
-        self.poll_recv_from(cx, buffer).map_ok(|_| ())
+    fn poll_recv(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_recv_from(cx, buffer).map_ok(|(length, _)| length)
     }
 
-    fn poll_recv_from<B: BufMut>(&self, cx: &mut Context<'_>, buffer: &mut B) -> Poll<io::Result<SocketAddr>> {
-        self.poll_recv_from_full(cx).map_ok(|(datagram, sender)| {
-            buffer.put_slice(&datagram);
-            sender
+    fn poll_recv_from(&self, cx: &mut Context<'_>, mut buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+        self.poll_recv_from_full(cx).map(|received| {
+            let (datagram, sender) = received?;
+            Ok((buffer.write(&datagram)?, sender))
         })
     }
 
@@ -156,15 +141,15 @@ mod tests {
         let datagram = [message(libc::RTM_NEWROUTE, NLM_F_DUMP_INTR, &dropped), kept.clone()].concat();
         let mut observed = Observed::default();
         assert_eq!(observed.receive(&datagram, &|payload| payload[0] == 0), kept);
-        assert_eq!((observed.is_interrupted, observed.objects), (true, 1));
+        assert!(observed.is_interrupted);
     }
 
     #[test]
-    fn the_end_of_a_dump_can_report_an_error_or_an_interruption() {
-        let done = message(NLMSG_DONE, NLM_F_DUMP_INTR, &(-libc::EMSGSIZE).to_ne_bytes());
+    fn the_end_of_a_dump_passes_every_filter_and_can_report_an_interruption() {
+        let done = message(NLMSG_DONE as u16, NLM_F_DUMP_INTR, &(-libc::EMSGSIZE).to_ne_bytes());
         let mut observed = Observed::default();
         assert_eq!(observed.receive(&done, &|_| false), done);
-        assert_eq!((observed.dump_errno, observed.is_interrupted), (Some(libc::EMSGSIZE), true));
+        assert!(observed.is_interrupted);
     }
 
     proptest! {

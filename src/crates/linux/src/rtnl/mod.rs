@@ -8,10 +8,8 @@
 //!
 //! | The library | Remedy |
 //! |---|---|
-//! | does not decode the extended ACK | `explanation` reads it from the bytes of the error. |
-//! | ignores `NLM_F_DUMP_INTR`, the error code in `NLMSG_DONE`, and the cause of a socket error | `adapter` records them. |
-//! | queues a whole dump in memory | `adapter` drops unwanted objects before they are decoded. |
-//! | drops a message if it cannot decode one attribute | `opaque` makes it carry such attributes as bytes. |
+//! | queues a whole dump in memory | `adapter` drops unwanted objects before they are decoded, and notes their `NLM_F_DUMP_INTR`. |
+//! | rejects a message if it cannot decode one attribute | `opaque` makes it carry such attributes as bytes. |
 //!
 //! The library writes diagnostics to the `log` crate. They go nowhere, because the agent installs no logger for that crate.
 
@@ -20,27 +18,36 @@ pub(crate) mod opaque;
 
 use super::{
     failed,
-    netlink_socket::{Dump, NLMSGERR_ATTR_MSG, NetlinkSocket, consistent_dump, refused, text},
+    netlink_socket::{Dump, NetlinkSocket, consistent_dump, refused},
 };
 use adapter::{Adapter, Filter, Observed};
 use arctic_core::model::lock;
 use arctic_host::kernel::{Family, KernelError};
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+use libc::NETLINK_ROUTE;
 use rtnetlink::{
     Error, Handle, MulticastGroup,
-    packet_core::{Emitable, ErrorMessage, NetlinkHeader, NetlinkMessage, NlasIterator},
-    packet_route::{AddressFamily, RouteNetlinkMessage},
-    sys::protocols::NETLINK_ROUTE,
+    packet_core::{DefaultNla, ErrorMessage, NetlinkMessage},
+    packet_route::{
+        AddressFamily, RouteNetlinkMessage,
+        link::{LinkAttribute, LinkMessage},
+    },
 };
 use std::{
     io, iter, mem,
     os::fd::{AsRawFd, RawFd},
     pin::pin,
-    sync::Mutex,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Wake, Waker},
 };
 
 /// The most datagrams that one call of `notifications` reads. It bounds the time and memory that a burst can take.
 const NOTIFICATIONS_MAX: usize = 64;
+/// The size of `struct rtmsg`, which precedes the attributes of a route.
+pub(crate) const ROUTE_HEADER_BYTES: usize = 12;
 
 /// A `NETLINK_ROUTE` socket in the network namespace of the thread that opened it. It runs one request at a time.
 pub(crate) struct Rtnl {
@@ -55,7 +62,7 @@ impl Rtnl {
     /// Enables strict checking on the netlink socket, without which the kernel ignores the filters in a dump request.
     pub(crate) fn open_strict() -> io::Result<Self> {
         let rtnl = Self::open()?;
-        lock(&rtnl.socket).socket.set_netlink_get_strict_chk(true)?;
+        lock(&rtnl.socket).socket.set_netlink_strict_chk(true)?;
         Ok(rtnl)
     }
 
@@ -79,7 +86,9 @@ impl Rtnl {
     ) -> Result<(), KernelError> {
         match self.run(&|_| true, request) {
             Ok((Ok(()), _)) => Ok(()),
-            Ok((Err(Error::NetlinkError(e)), _)) => Err(refused(attempted, errno(&e), explanation(&e))),
+            Ok((Err(Error::NetlinkError(e)), _)) => {
+                Err(refused(attempted, errno(&e), e.extended_ack_message().map(str::to_owned)))
+            }
             Ok((Err(e), _)) => Err(KernelError::new(attempted, e.to_string())),
             Err(e) => Err(failed(attempted, &e)),
         }
@@ -103,12 +112,11 @@ impl Rtnl {
     ) -> Result<Vec<T>, KernelError> {
         consistent_dump(attempted, || {
             let (answer, observed) = self.run(&keep, |handle| request(handle).try_collect::<Vec<T>>())?;
-            match (answer, observed.dump_errno) {
-                (Err(Error::NetlinkError(e)), _) => Ok(Dump::Refused(errno(&e))),
-                (Err(e), _) => Err(io::Error::other(e)),
-                (Ok(_), Some(errno)) => Ok(Dump::Refused(errno)),
-                (Ok(_), None) if observed.is_interrupted => Ok(Dump::Interrupted),
-                (Ok(objects), None) => all_decoded(objects, &observed).map(Dump::Complete),
+            match answer {
+                _ if observed.is_interrupted => Ok(Dump::Interrupted),
+                Ok(objects) => Ok(Dump::Complete(objects)),
+                Err(Error::NetlinkError(e)) => Ok(Dump::Refused(errno(&e))),
+                Err(e) => Err(io::Error::other(e)),
             }
         })
     }
@@ -119,13 +127,17 @@ impl Rtnl {
         let mut socket = lock(&self.socket);
         let adapter = Adapter::new(&mut socket, &|_| true, NOTIFICATIONS_MAX);
         let (mut connection, _handle, mut received) = rtnetlink::from_socket(adapter);
-        (&mut connection).now_or_never();
+        // An incomplete list of changes must not be mistaken for a complete one.
+        connection.set_forward_malformed_unsolicited(true);
+        poll_until_idle(&mut connection);
         let observed = connection.socket_mut().observed();
         if let Some(e) = observed.error.take() {
             return Err(e);
         }
-        let messages = iter::from_fn(|| received.next().now_or_never()?).map(|(message, _)| message).collect();
-        observed.is_active.then(|| all_decoded(messages, observed)).transpose()
+
+        let messages = iter::from_fn(|| received.next().now_or_never()?);
+        let messages = messages.map(|decoded| decoded.map(|(message, _)| message).map_err(io::Error::other));
+        observed.is_active.then(|| messages.collect()).transpose()
     }
 
     /// Polls an `rtnetlink` request and the library's connection task alternately, until the request completes or the
@@ -139,7 +151,7 @@ impl Rtnl {
             if let Some(answer) = request.as_mut().now_or_never() {
                 return Ok((answer, mem::take(connection.socket_mut().observed())));
             }
-            (&mut connection).now_or_never();
+            poll_until_idle(&mut connection);
             let observed = connection.socket_mut().observed();
             if let Some(e) = observed.error.take() {
                 return Err(e);
@@ -157,25 +169,32 @@ impl AsRawFd for Rtnl {
     }
 }
 
-/// Fails if the `rtnetlink` library dropped a message that it could not decode, because an incomplete list must not be
-/// mistaken for the kernel's state.
-fn all_decoded<T>(decoded: Vec<T>, observed: &Observed) -> io::Result<Vec<T>> {
-    if decoded.len() == observed.objects {
-        return Ok(decoded);
+/// Polls the library's connection until it has nothing left to do. It yields earlier, for example after a datagram that the
+/// filter has emptied, and then asks for another poll.
+fn poll_until_idle(connection: &mut (impl Future + Unpin)) {
+    struct Woken(AtomicBool);
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Relaxed);
+        }
     }
-    Err(io::Error::other(format!("only {} of {} netlink messages could be decoded", decoded.len(), observed.objects)))
+
+    let woken = Arc::new(Woken(AtomicBool::new(true)));
+    let waker = Waker::from(woken.clone());
+    while woken.0.swap(false, Relaxed) && connection.poll_unpin(&mut Context::from_waker(&waker)).is_pending() {}
+}
+
+/// Requests the link that has this name or alternative name. The library's `match_name` would hide a link that the kernel
+/// has found by an alternative name.
+pub(crate) fn link_named(handle: &Handle, name: &str) -> impl Stream<Item = Result<LinkMessage, Error>> + use<> {
+    let name = DefaultNla::new(libc::IFLA_IFNAME, [name.as_bytes(), &[0]].concat());
+    let mut request = handle.link().dump().match_ifindex(0);
+    request.message_mut().attributes.push(LinkAttribute::Other(name));
+    request.execute()
 }
 
 fn errno(error: &ErrorMessage) -> i32 {
-    error.raw_code().saturating_neg()
-}
-
-/// Returns the text of the extended ACK. The socket has `NETLINK_CAP_ACK` set, so the attributes directly follow the
-/// echoed header of the request.
-fn explanation(error: &ErrorMessage) -> Option<String> {
-    let attributes = error.header.get(NetlinkHeader::default().buffer_len()..)?;
-    let found = NlasIterator::new(attributes).flatten().find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG)?;
-    Some(text(found.value()))
+    error.code.saturating_neg()
 }
 
 pub(crate) fn address_family(family: Family) -> AddressFamily {
@@ -207,14 +226,8 @@ mod tests {
     #[test]
     fn a_socket_still_works_after_a_refusal() {
         let rtnl = Rtnl::open_strict().unwrap();
-        let get = |name: &str| rtnl.list("reading a link", |handle| handle.link().get().match_name(name).execute());
+        let get = |name: &str| rtnl.list("reading a link", |handle| link_named(&handle, name));
         assert_eq!(get("no-such-link").unwrap_err().errno, Some(libc::ENODEV));
         assert_eq!(get("lo").unwrap()[0].header.index, 1);
-    }
-
-    #[test]
-    fn a_list_from_which_a_message_was_dropped_is_an_error() {
-        let error = Rtnl::open().unwrap().list("reading links", |handle| handle.link().get().execute().skip(1));
-        assert!(error.unwrap_err().reason.ends_with("netlink messages could be decoded"));
     }
 }

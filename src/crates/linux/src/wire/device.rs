@@ -4,6 +4,7 @@
 //! addresses see an ordinary frame from the next hop. Its type is IEEE 802, because network managers take what calls itself Ethernet.
 
 use super::hops::{NextHop, pass_routers};
+use crate::rtnl::link_named;
 use crate::{failed, link, rtnl::Rtnl, sysctl, tun};
 use arctic_host::kernel::{KernelError, Link, Mac, inline::DEVICE_NAME_START as NAME_START};
 use rtnetlink::LinkUnspec;
@@ -38,7 +39,7 @@ pub(crate) struct Device {
 }
 
 pub(crate) fn find_link(rtnl: &Rtnl, name: &str) -> Result<Option<(u32, Link)>, KernelError> {
-    match rtnl.list("reading an interface", |handle| handle.link().get().match_name(name).execute()) {
+    match rtnl.list("reading an interface", |handle| link_named(&handle, name)) {
         Err(e) if e.errno == Some(libc::ENODEV) => Ok(None),
         found => Ok(found?.first().and_then(link::parse_link)),
     }
@@ -74,11 +75,11 @@ impl Device {
         // Setting the address keeps udev from choosing another one later.
         let [a, b, c, d] = uplink.to_be_bytes();
         let mac = is_ethernet.then_some(Mac([0x02, 0xac, a, b, c, d]));
-        let mut sizes = LinkUnspec::new_with_index(index).mtu(MTU).txqueuelen(QUEUE_PACKETS);
+        let mut sizes = LinkUnspec::new_with_ifindex(index).mtu(MTU).txqueuelen(QUEUE_PACKETS);
         if let Some(Mac(address)) = mac {
             sizes = sizes.address(address.to_vec());
         }
-        let flags = LinkUnspec::new_with_index(index).up().arp(false).multicast(false);
+        let flags = LinkUnspec::new_with_ifindex(index).up().arp(false).multicast(false);
         for change in [sizes, flags] {
             rtnl.change(attempted.clone(), |handle| handle.link().set(change.build()).execute())?;
         }
@@ -90,7 +91,7 @@ impl Device {
         let found = find_link(rtnl, &name_beside(self.uplink))?;
         let Some((_, link)) = found.filter(|(index, _)| *index == self.index) else { return Ok(false) };
         if !link.up || link.mac.is_some_and(|mac| Some(mac) != self.mac) {
-            let mut change = LinkUnspec::new_with_index(self.index).up();
+            let mut change = LinkUnspec::new_with_ifindex(self.index).up();
             if let Some(Mac(address)) = self.mac {
                 change = change.address(address.to_vec());
             }
@@ -183,7 +184,7 @@ pub(crate) fn is_any_in_use(rtnl: &Rtnl) -> bool {
 
 pub(crate) fn remove_parked(rtnl: &Rtnl) -> Result<(), KernelError> {
     for (index, link) in list(rtnl)?.into_iter().filter(|(_, link)| !link.connected) {
-        rtnl.change(format!("deleting {}", link.name), |handle| handle.link().del(index).execute())?;
+        rtnl.change(format!("deleting {}", link.name), |handle| handle.link().del_ifindex(index).execute())?;
     }
     Ok(())
 }

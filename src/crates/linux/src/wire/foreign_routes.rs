@@ -4,7 +4,7 @@
 //! has failed.
 
 use crate::netlink::{Message, Netlink, attribute, messages};
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use std::io;
 use tokio::io::unix::AsyncFd;
 

@@ -17,7 +17,7 @@ use arctic_host::{
     inline::{WIRE_CHECK, WirePlan},
     kernel::{KernelError, MarkMask, inline},
 };
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,

@@ -43,7 +43,7 @@ use device::{Device, FRAME_HEADER_BYTES};
 use foreign_routes::ForeignRoutes;
 use hops::{Hops, Pair};
 use installed::Installed;
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,

@@ -39,7 +39,7 @@ fn remove_policy_rule(rtnl: &Rtnl, family: Family) -> Result<(), KernelError> {
         RuleAttribute::Priority(RULE_PRIORITY),
         RuleAttribute::Protocol(RULE_PROTOCOL.into()),
         RuleAttribute::Table(ROUTE_TABLE),
-        RuleAttribute::Iifname(LOOPBACK.to_owned()),
+        RuleAttribute::IifName(LOOPBACK.to_owned()),
     ];
     let route = route::builder(family, ROUTE_TABLE).protocol(RULE_PROTOCOL.into()).scope(RouteScope::Host);
     let route = route.kind(RouteType::Local).output_interface(LOOPBACK_INDEX).build();

@@ -21,7 +21,7 @@ impl Spaces {
         let others = self
             .for_datagrams(key.1)
             .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
-        let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
+        let others: SmallVec<_, 4> = others.map(|other| other.id).collect();
         // Apply congestion control, so that the backlog forms here, where other paths can take it, and not in the network.
         if !others.is_empty() {
             self[own].datagram_queue.load.limit(now);

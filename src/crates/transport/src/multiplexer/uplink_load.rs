@@ -75,7 +75,7 @@ impl UplinkLoad {
 
     fn add(&self, direction: Direction, period: u64, peers: u64, bytes: u64) {
         let add = |sum| Some((period << PERIOD_SHIFT) | (counts(sum, period) + (peers << PEERS_SHIFT) + bytes / 1000));
-        _ = self.sums[direction as usize][period as usize % 2].fetch_update(Relaxed, Relaxed, add);
+        _ = self.sums[direction as usize][period as usize % 2].try_update(Relaxed, Relaxed, add);
     }
 
     fn sum(&self, direction: Direction, period: u64) -> u64 {

@@ -26,7 +26,7 @@ pub(crate) struct Class {
 
 #[derive(Default)]
 pub(crate) struct Classes {
-    pub all: SmallVec<[Class; 1]>,
+    pub all: SmallVec<Class, 1>,
     leader: u8,
     majority: u64,
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use arctic_testing::{count, print_cost};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use std::hint::black_box;
 
 #[test]
@@ -30,7 +30,7 @@ fn cost_of_kcp() {
     let ack = Frame::Ack(Ack {
         delay_us: 5,
         recovered: 9,
-        ranges: smallvec![(90_000, 91_000), (80_000, 89_998)],
+        ranges: SmallVec::from([(90_000, 91_000), (80_000, 89_998)]),
         feedback: Default::default(),
     });
     let stream = Frame::Stream { stream: 9, offset: 1 << 30, end: None, data: &payload[40..] };

@@ -2,12 +2,12 @@
 //! padding.
 
 use crate::iptun::parity::Span;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 pub type StreamId = u64;
 /// The frames of one packet. Most packets have at most four, which need no heap allocation.
-pub(crate) type Frames<'a> = SmallVec<[Frame<'a>; 4]>;
-pub(crate) type AckRanges = SmallVec<[(u64, u64); 4]>;
+pub(crate) type Frames<'a> = SmallVec<Frame<'a>, 4>;
+pub(crate) type AckRanges = SmallVec<(u64, u64), 4>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
@@ -371,7 +371,7 @@ fn take_ack(input: &mut &[u8], kind: u8) -> Result<Ack, FrameError> {
     }
     let high = take(input)?;
     let mut low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
-    let mut ranges: AckRanges = smallvec![(low, high)];
+    let mut ranges: AckRanges = SmallVec::from([(low, high)]);
     for _ in 1..count {
         let high = take(input)?.checked_add(2).and_then(|gap| low.checked_sub(gap)).ok_or(FrameError::Number)?;
         low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
@@ -443,7 +443,7 @@ mod tests {
             let end = [None, Some(End::Finished), Some(End::Cut)][usize::from(end)];
             let ranges: AckRanges = lows.iter().rev().map(|low| (low * 3, low * 3 + 1)).collect();
             let mut bytes = vec![];
-            let frames: Frames<'_> = smallvec![
+            let frames: Frames<'_> = SmallVec::from([
                 Frame::GivingWay,
                 Frame::Ping,
                 Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: Feedback {
@@ -468,7 +468,7 @@ mod tests {
                     (Some(_), span) => Frame::Repair(Repair { span, parity: &data }),
                     (None, span) => Frame::Protected { span, number: 7, frames: &data },
                 },
-            ];
+            ]);
             frames.iter().for_each(|f| f.encode(&mut bytes));
             prop_assert_eq!(decode(&bytes), Ok(frames));
         }

@@ -36,7 +36,7 @@ pub(crate) struct Timing {
 }
 
 /// The retransmittable frames of one packet. Most packets have at most two.
-pub(crate) type SentFrames = SmallVec<[SentFrame; 2]>;
+pub(crate) type SentFrames = SmallVec<SentFrame, 2>;
 
 struct Packet {
     sent: SentPacket,
@@ -101,9 +101,9 @@ pub(crate) struct AckReport {
     /// The size in bytes of the largest newly acknowledged packet, which MTU discovery uses to confirm a size.
     pub acked_largest: u64,
     /// The size in bytes of each packet that was declared lost, except MTU probes.
-    pub lost_packets: SmallVec<[u64; 8]>,
+    pub lost_packets: SmallVec<u64, 8>,
     /// The length in packets of each loss burst that has ended.
-    pub bursts: SmallVec<[u64; 4]>,
+    pub bursts: SmallVec<u64, 4>,
 }
 
 impl AckReport {

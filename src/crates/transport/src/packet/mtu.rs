@@ -10,7 +10,7 @@
 use super::{BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES, PARITY_OVERHEAD_BYTES, SHORT_HEADER_BYTES};
 use crate::noise::TAG_BYTES;
 use arctic_core::model::Mono;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::time::Duration;
 
 const IP_AND_UDP_BYTES: usize = 28;
@@ -57,7 +57,7 @@ struct Search {
 pub(crate) struct MtuDiscovery {
     confirmed: u64,
     /// The sizes of the latest round of probes, how many of them have been sent, and the largest size acknowledged since.
-    round: SmallVec<[u64; 4]>,
+    round: SmallVec<u64, 4>,
     sent: usize,
     arrived: u64,
     /// The smallest size above the confirmed one that the current search has seen fail.
@@ -192,7 +192,7 @@ impl MtuDiscovery {
     }
 
     /// Evaluates the last round of probes, and returns the probe sizes for the next. The list is empty if the search has ended.
-    fn next_round(&mut self) -> SmallVec<[u64; 4]> {
+    fn next_round(&mut self) -> SmallVec<u64, 4> {
         let confirmed = self.confirmed;
         let common = COMMON.into_iter().filter(|bytes| *bytes > confirmed);
         let Some(search) = &mut self.search else {
@@ -208,10 +208,10 @@ impl MtuDiscovery {
         match self.too_large.map(|bytes| bytes - confirmed) {
             _ if self.is_exact || search.rounds >= SEARCH_ROUNDS_MAX => {
                 self.search = None;
-                smallvec![]
+                SmallVec::new()
             }
             None => common.collect(),
-            Some(1) => smallvec![confirmed + 1, confirmed + 1, confirmed],
+            Some(1) => SmallVec::from([confirmed + 1, confirmed + 1, confirmed]),
             Some(gap) => [3, 2, 1].into_iter().map(|quarters| confirmed + (gap * quarters).div_ceil(4)).collect(),
         }
     }

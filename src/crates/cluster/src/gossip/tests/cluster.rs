@@ -166,9 +166,9 @@ fn a_removed_peer_disappears_everywhere_and_a_stale_peer_cannot_restore_it() {
         network.revoke(0, 4);
         network.run_for(Duration::from_secs(5));
         let gone = network.nodes[4].who.id;
-        for node in 0..3 {
-            assert!(!network.nodes[node].trusted.contains_key(&gone), "trust ends within 5 s");
-            assert!(network.nodes[node].store.values().all(|r| r.key.owner != gone));
+        for node in &network.nodes[..3] {
+            assert!(!node.trusted.contains_key(&gone), "trust ends within 5 s");
+            assert!(node.store.values().all(|r| r.key.owner != gone));
         }
         assert!(network.nodes[4].trusted.is_empty(), "the removed peer learns of its removal");
         assert!(network.nodes[3].trusted.contains_key(&gone));
@@ -176,10 +176,10 @@ fn a_removed_peer_disappears_everywhere_and_a_stale_peer_cannot_restore_it() {
         network.cut.clear();
         network.write(4, "written-after-removal", false);
         network.run_for(CONVERGENCE_BOUND);
-        for node in 0..4 {
-            assert!(!network.nodes[node].trusted.contains_key(&gone));
-            assert!(network.nodes[node].store.values().all(|r| r.key.owner != gone));
-            assert!(network.nodes[node].gossip.converged());
+        for node in &network.nodes[..4] {
+            assert!(!node.trusted.contains_key(&gone));
+            assert!(node.store.values().all(|r| r.key.owner != gone));
+            assert!(node.gossip.converged());
         }
         network.assert_stores_match();
     }

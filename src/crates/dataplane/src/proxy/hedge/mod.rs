@@ -210,7 +210,7 @@ pub(super) struct HedgedAttempt<'a> {
     timing: &'a Timing,
     state: State,
     /// The connections on which the stream has been sent, with the newest one last.
-    legs: SmallVec<[Sent; 3]>,
+    legs: SmallVec<Sent, 3>,
     /// The process to which all copies of the stream went, if it is known.
     instance: Option<Instance>,
     /// The number of connections, open or not, from which that process may have read the client's bytes.
@@ -219,7 +219,7 @@ pub(super) struct HedgedAttempt<'a> {
     /// works, so the pooled connection keeps its user timeout instead of waiting out an outage.
     is_stranded: bool,
     has_retried: bool,
-    actions: SmallVec<[Action; 3]>,
+    actions: SmallVec<Action, 3>,
 }
 
 impl<'a> HedgedAttempt<'a> {

@@ -99,7 +99,7 @@ impl World {
         let newest_first = (0..self.processes.len()).rev().filter(|at| self.processes[*at].target == target);
         let process = newest_first.take(1 + age).min().unwrap();
         self.connections.push(Connection { process, ..Connection::default() });
-        let instance = Some(self.processes[process].instance).filter(|_| leg != Leg::Fresh || needs_instance);
+        let instance = (leg != Leg::Fresh || needs_instance).then_some(self.processes[process].instance);
         Connected { leg, instance, round_trip: Duration::from_millis(100) }
     }
 
@@ -151,8 +151,7 @@ impl World {
                 Action::Wait { leg, until, .. } => {
                     self.connections[open(leg)].has_data |= self.one_in(2);
                     let Connection { has_data, process, .. } = self.connections[open(leg)];
-                    attempt
-                        .handle_progress(has_data, Some(self.processes[process].instance).filter(|_| self.one_in(2)));
+                    attempt.handle_progress(has_data, self.one_in(2).then_some(self.processes[process].instance));
                     self.pass_time();
                     if let Some(reply) = self.reply(open(leg)) {
                         attempt.handle_reply(self.now, reply);

@@ -75,7 +75,7 @@ impl Gate {
                     Kind::Datagram => self.send_datagram(now, flow, captured, outlook),
                 };
                 if captured.header.part == Part::First {
-                    self.fragmented = Some(flow).filter(|_| way == Way::Session);
+                    self.fragmented = (way == Way::Session).then_some(flow);
                 }
                 (Some(flow), way)
             }

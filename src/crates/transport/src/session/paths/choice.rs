@@ -92,7 +92,7 @@ impl Paths {
     }
 
     pub(super) fn choose(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
-        let ranks: SmallVec<[DatagramRank; 8]> = self.all.iter().map(|known| self.rank(known, alarm)).collect();
+        let ranks: SmallVec<DatagramRank, 8> = self.all.iter().map(|known| self.rank(known, alarm)).collect();
         let usable = || ranks.iter().copied().filter(|rank| rank.grade != Grade::Closed);
         let (for_datagrams, for_streams) = (usable().min(), usable().map(|rank| rank.of_streams).min());
         let overflows = cx.multiplexer.wants_overflow_until().is_some_and(|until| !alarm.is_due(until));
@@ -113,7 +113,7 @@ impl Paths {
         // them.
         let unmetered = || usable().filter(|rank| !rank.is_metered && rank.grade == Grade::Flapping);
         let last_resort = unmetered().min().filter(|_| usable().all(|r| r.is_metered || !is_wanted(r.of_streams)));
-        let mut relieved = SmallVec::<[_; 4]>::new();
+        let mut relieved = SmallVec::<_, 4>::new();
         for (known, rank) in self.all.iter_mut().zip(&ranks) {
             let (Rank { grade, is_far, role, is_relayed }, is_suspect) = (rank.of_streams, known.silence.is_some());
             let duty = Duty {

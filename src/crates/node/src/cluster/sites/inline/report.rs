@@ -177,7 +177,7 @@ impl InlineReport {
         for offer in &changed {
             let cause = self.addresses.get(offer).and_then(|traffic| traffic.cause.as_ref());
             let reason = cause.map_or("it is no longer offered inline", |cause| &cause.reason);
-            grouped.entry((offer.0, Some(reason).filter(|_| !now.contains(offer)))).or_default().push(offer.1);
+            grouped.entry((offer.0, (!now.contains(offer)).then_some(reason))).or_default().push(offer.1);
         }
 
         let event = |((peer_id, reason), addresses): ((PeerId, Option<&str>), _)| {
