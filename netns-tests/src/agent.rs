@@ -38,8 +38,8 @@ fn sibling_binary(variable: &str, name: &str) -> Result<PathBuf> {
         return fs::canonicalize(&path).with_context(|| format!("{variable}={}", path.display()));
     }
     let running = std::env::current_exe()?;
-    // Tests run from target/<profile>/deps, and the demo runs from target/<profile>.
-    let found = running.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file());
+    // Tests run from target/<profile>/build/<package>/<hash>/out, and the demo runs from target/<profile>.
+    let found = running.ancestors().skip(1).take(5).map(|directory| directory.join(name)).find(|path| path.is_file());
     found.with_context(|| format!("cannot find {name} next to {}; build it or set {variable}", running.display()))
 }
 
