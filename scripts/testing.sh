@@ -59,7 +59,7 @@ build_last_release() {
             mv "$last_release_dir.partial" "$last_release_dir" || return
     fi
 
-    # The build shares the compiled libraries with this tree, for which it selects the same features as `build_programs`, but it
+    # The build shares the libraries of equal versions with this tree, for which it selects the features of `build_programs`, but it
     # puts its programs elsewhere. Cargo keeps a workspace's own crates apart by their wrapper, so `env` keeps them from replacing
     # this tree's, even if the versions are equal.
     ARCTIC_LICENSE_KEYS="$(printf '%s:' "$PWD"/.vendor/*.pub)" RUSTC_WORKSPACE_WRAPPER=env CARGO_INCREMENTAL=0 \

@@ -304,13 +304,17 @@ impl Config {
         if text.trim().is_empty() {
             return Ok(Config::default());
         }
-        serde_saphyr::from_str::<Option<Config>>(text).map(Option::unwrap_or_default).map_err(|e| {
-            let place =
-                e.location().map_or_else(String::new, |l| format!(" at line {}, column {}", l.line(), l.column()));
-            // The parser's full message quotes source lines, which may hold secrets.
-            let reason = mask_secrets(e.without_snippet().to_string().lines().next().unwrap_or_default());
-            CliError::config(format!("config file is not valid{place}")).with_fact("reason", reason)
-        })
+        // A template often puts quotes around numbers and booleans.
+        let options = serde_saphyr::options! { coerce_quoted_scalars: true };
+        serde_saphyr::from_str_with_options::<Option<Config>>(text, options).map(Option::unwrap_or_default).map_err(
+            |e| {
+                let place =
+                    e.location().map_or_else(String::new, |l| format!(" at line {}, column {}", l.line(), l.column()));
+                // The parser's full message quotes source lines, which may hold secrets.
+                let reason = mask_secrets(e.without_snippet().to_string().lines().next().unwrap_or_default());
+                CliError::config(format!("config file is not valid{place}")).with_fact("reason", reason)
+            },
+        )
     }
 
     pub(crate) fn render(&self) -> Result<String, CliError> {
@@ -540,6 +544,13 @@ mod tests {
         let current_cluster = entries.first().map(|e| e.cluster_id.clone());
         let clusters = entries.into_iter().map(|e| (e.cluster_id.clone(), e)).collect();
         Config { current_cluster, clusters, ..Config::default() }
+    }
+
+    #[test]
+    fn numbers_and_booleans_may_have_quotes() {
+        let config = Config::parse("preferences:\n  backup_retention: '5'\n  color: \"false\"\n").unwrap();
+        let preferences = config.preferences.unwrap();
+        assert_eq!((preferences.backup_retention, preferences.color), (Some(5), Some(false)));
     }
 
     #[test]

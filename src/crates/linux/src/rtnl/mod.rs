@@ -230,4 +230,20 @@ mod tests {
         assert_eq!(get("no-such-link").unwrap_err().errno, Some(libc::ENODEV));
         assert_eq!(get("lo").unwrap()[0].header.index, 1);
     }
+
+    #[test]
+    fn a_notification_that_cannot_be_decoded_is_an_error() {
+        // Only this protocol lets a process without privileges send in the kernel's place.
+        let open = || NetlinkSocket::open(libc::NETLINK_USERSOCK).unwrap();
+        let (rtnl, kernel) = (Rtnl { socket: Mutex::new(open()) }, open());
+        let notify = |link: &[u8]| {
+            let mut message = crate::netlink::Writer::default();
+            message.message(libc::RTM_NEWLINK, 0, 0, |w| w.raw(link));
+            kernel.socket.send_to(&message.bytes, &netlink_sys::SocketAddr::new(rtnl.port(), 0), 0).unwrap();
+            rtnl.notifications()
+        };
+
+        assert_eq!(notify(&[0; 16]).unwrap().unwrap().len(), 1);
+        assert!(notify(&[0; 4]).is_err());
+    }
 }

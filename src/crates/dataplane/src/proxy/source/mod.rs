@@ -114,7 +114,7 @@ pub(super) enum Ahead {
     Declined,
     /// The target peer has no way to the destination's host.
     Unreachable,
-    /// The target peer or the destination did not respond, so the client gets no response either.
+    /// The target peer or the destination did not respond, or the fwmark is unknown. The client gets no response.
     Unanswered,
 }
 
