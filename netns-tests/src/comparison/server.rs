@@ -113,7 +113,11 @@ impl State {
                 let request = String::from_utf8_lossy(&buffer[..length]);
                 let response =
                     self.respond(request.trim_end_matches('\n'), source, Client::Udp(socket.clone(), source));
-                socket.send_to(response.as_bytes(), source)?;
+                match socket.send_to(response.as_bytes(), source) {
+                    // A rule of this host has dropped the response, which the client sees as a loss.
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                    sent => _ = sent?,
+                }
             }
         }
         Ok(())
