@@ -102,7 +102,9 @@ fn nothing_leaves_in_clear_whatever_disturbs_the_gateway() {
 #[test]
 fn the_seeds_that_once_showed_a_leak_show_none() {
     require!(PRODUCT);
-    for seed in [310_042, 310_060, 310_064, 310_077, 552_042, 904_171, 322_200_044, 322_200_053, 522_200_014] {
+    for seed in
+        [310_042, 310_060, 310_064, 310_077, 552_042, 904_171, 322_200_044, 322_200_053, 522_200_014, 822_600_027]
+    {
         let witness = Witness::run(seed, Offloading::Off);
         assert!(witness.passed(), "{witness}");
     }

@@ -237,6 +237,7 @@ pub trait Kernel: Send + Sync {
 
     /// Takes flows away from plain routing, even if they are offloaded. An entry with NAT is deleted. Any other gets a new
     /// connection mark, because after its deletion the server's next packet would make the client's packets count as replies.
+    /// It also gets [`Label::Carried`], because a firewall may overwrite the mark with every packet.
     fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Returns the packets in which the host's lines carry their traffic, if they are tunnels or translators.

@@ -33,6 +33,7 @@ const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
 const MARK_MASK: u16 = 21;
 const LABELS: u16 = 22;
+const LABELS_MASK: u16 = 23;
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
@@ -170,7 +171,7 @@ pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<V
     Ok(list(netlink, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
 
-/// Deletes the selected entries or gives them a new mark. This implements `kernel::Kernel::reclaim_flows`.
+/// Deletes the selected entries or marks and labels them as carried. This implements `kernel::Kernel::reclaim_flows`.
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
     let selected = |message: &Message| {
         let OpenFlow { flow, is_reversed, .. } = parse_from_client(message)?;
@@ -181,16 +182,23 @@ pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> 
         let Some((flow, mark)) = selected(&message) else { continue };
         let status = status(&message);
         let attempted = || "taking a tracked connection from plain routing".to_owned();
+        let replace = || offloading::replace(netlink, &message, flow.mark & !mask.bits() | mark);
         let done = if status & STATUS_NAT != 0 {
             netlink.change(DELETE, 0, attempted(), |w| copy_attributes(w, &message, &[TUPLE_ORIGINAL, ZONE, ID]))
         } else if status & STATUS_OFFLOADED == 0 {
-            netlink.change(CHANGE, 0, attempted(), |w| {
+            let changed = netlink.change(CHANGE, 0, attempted(), |w| {
                 copy_attributes(w, &message, &[TUPLE_ORIGINAL, ZONE]);
                 w.be32(MARK, mark);
                 w.be32(MARK_MASK, mask.bits());
-            })
+                [LABELS, LABELS_MASK].into_iter().for_each(|kind| w.bytes(kind, &Label::Carried.bitmap()));
+            });
+            match changed {
+                // An entry has no room for labels if no rule used one when it was made, or if the kernel has none.
+                Err(e) if matches!(e.errno, Some(libc::ENOSPC | libc::EOPNOTSUPP)) => replace(),
+                changed => changed,
+            }
         } else {
-            offloading::replace(netlink, &message, flow.mark & !mask.bits() | mark)
+            replace()
         };
         // The entry may have expired since it was listed.
         done.or_else(|e| if e.is_missing() { Ok(()) } else { Err(e) })?;

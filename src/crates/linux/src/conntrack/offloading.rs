@@ -31,10 +31,10 @@ pub(crate) fn reroute_carried(netlink: &Netlink, mask: MarkMask) -> Result<(), K
     outcome
 }
 
-/// Replaces an offloaded entry by a copy that has `mark`. Only the deletion of its entry ends a flow's offloading. One request
-/// does both steps, so that hardly any packet comes between them.
+/// Replaces an entry by a copy that has `mark` and the label of carried flows. Only the deletion of its entry ends a flow's
+/// offloading. One request does both steps, so that hardly any packet comes between them.
 pub(super) fn replace(netlink: &Netlink, entry: &Message, mark: u32) -> Result<(), KernelError> {
-    let attempted = "ending the offloading of a flow";
+    let attempted = "replacing the conntrack entry of a flow";
     let mut request = Writer::default();
     request.message(DELETE, NLM_F_REQUEST, 0, |w| copy_attributes(w, entry, &[TUPLE_ORIGINAL, ZONE]));
     request.message(CHANGE, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL, 1, |w| write_copy(w, entry, mark));
@@ -52,7 +52,12 @@ pub(super) fn replace(netlink: &Netlink, entry: &Message, mark: u32) -> Result<(
 
 fn write_copy(w: &mut Writer, message: &Message, mark: u32) {
     let Some(entry) = parse_entry(message, None) else { return };
-    copy_attributes(w, message, &[TUPLE_ORIGINAL, ZONE, LABELS]);
+    copy_attributes(w, message, &[TUPLE_ORIGINAL, ZONE]);
+    let mut labels = Label::Carried.bitmap();
+    let kept = attribute(&message.payload[HEADER_BYTES..], LABELS).unwrap_or_default();
+    labels.iter_mut().zip(kept).for_each(|(label, kept)| *label |= kept);
+    w.bytes(LABELS, &labels);
+
     if status(message) & STATUS_NAT == 0 {
         w.bytes(TUPLE_REPLY, attribute(&message.payload[HEADER_BYTES..], TUPLE_REPLY).unwrap_or_default());
     } else {
