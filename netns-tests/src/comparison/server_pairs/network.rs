@@ -57,7 +57,9 @@ impl Network {
 
         let provider_drops = DropLog::open(&internet)?;
         settings.provider_firewall().iter().try_for_each(|table| reload_firewall(&internet, Some(table)))?;
-        let _detour = (settings.path == generator::Path::Far).then(|| add_detour(&mut lab, &internet)).transpose()?;
+        let _detour = (settings.path == generator::Path::Far)
+            .then(|| add_detour(&mut lab, &internet, settings.mtu))
+            .transpose()?;
 
         let [london, tokyo] = SIDES.map(|side| Site::build(&mut lab, &internet, configuration, side));
         Ok(Network { sites: [london?, tokyo?], stranger, provider_drops, _detour, lab })
@@ -112,10 +114,12 @@ fn new_router(lab: &mut Lab, name: &str) -> Result<Host> {
 }
 
 /// Leads all that the servers send to a distant router and back, which gives them an RTT of 24 ms.
-fn add_detour(lab: &mut Lab, internet: &Host) -> Result<Wan> {
+fn add_detour(lab: &mut Lab, internet: &Host, mtu: u16) -> Result<Wan> {
     let distant = new_router(lab, "distant")?;
     let conditions = Conditions { delay: Duration::from_millis(6), ..Conditions::default() };
-    let detour = Wan::connect((internet, &["100.127.0.1/30"]), (&distant, &["100.127.0.2/30"]), conditions, 1)?;
+    // Only with offloads does the emulator have room for jumbo frames.
+    let detour =
+        Wan::connect_with((internet, &["100.127.0.1/30"]), (&distant, &["100.127.0.2/30"]), conditions, 1, mtu > 1500)?;
 
     for (host, device) in [(internet, "wan-distant"), (&distant, "wan-internet")] {
         host.ip(&format!("link set {device} mtu 9000"))?;
