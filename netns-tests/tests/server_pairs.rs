@@ -35,6 +35,14 @@ mod slow {
         assert!(pair.passed(), "{pair}");
     }
 
+    /// The peer is behind NAT, and its replies on the wire made this host's own flow look like another machine's.
+    #[test]
+    fn a_flow_that_began_in_an_outage_is_carried_afterwards() {
+        require!(PRODUCT);
+        let pair = ServerPair::run(722_700_004, Subject::default());
+        assert!(pair.passed(), "{pair}");
+    }
+
     #[test]
     fn the_comparison_finds_how_a_tunnel_differs_from_the_wire() {
         require!(PRODUCT);

@@ -41,7 +41,7 @@ pub struct SetNames {
     pub taken: String,
     /// The captured UDP flows, as their leaving datagrams name them. The next process of a reload needs them.
     pub sending: String,
-    /// The UDP flows whose datagrams have arrived. Behind NAT, their sender may be another machine than the peer.
+    /// The UDP flows that have begun with an arriving datagram. Behind NAT, their sender may be another machine than the peer.
     pub arrived: String,
     /// The connections with [`Pin::Busy`] or [`Pin::Held`]. Their arriving segments name them, as in the following sets.
     busy: String,
@@ -122,9 +122,16 @@ fn follow_wire(family: Family) -> [Rule; 3] {
     ]
 }
 
-fn note_arrival(family: Family) -> Rule {
-    let note = Action::NoteConnection(family, names(family).arrived);
-    Rule::new([Match::Family(family), Match::Protocol(UDP)], note, "note that the flow's replies need no probe")
+/// Returns the rules that note the UDP flows which have begun with an arriving datagram.
+fn note_arrival(family: Family) -> [Rule; 3] {
+    let SetNames { arrived, sending, .. } = names(family);
+    let is_in = |set, is_reversed| [Match::Protocol(UDP), Match::ConnectionIn { family, set, is_reversed }];
+    let note = Action::NoteConnection(family, arrived.clone());
+    [
+        Rule::new(is_in(arrived, false), note.clone(), "remember that the flow's replies need no probe"),
+        Rule::new(is_in(sending, true), Action::Accept, "skip a reply to a flow of this host"),
+        Rule::new([Match::Family(family), Match::Protocol(UDP)], note, "note that the flow's replies need no probe"),
+    ]
 }
 
 /// Returns the rules for a connection that has a pin. `busy` is what happens to its segments while the agent runs.
@@ -220,6 +227,8 @@ impl Draft<'_> {
         let [is_tcp, is_on_wire] = is_in(family, &wire, true);
         let [_, is_kept] = is_in(family, &kept, true);
         let is_taken = Match::EndsIn(family, taken);
+        // `note_arrival` must also know the flows that begin on the wire.
+        let is_followed = if self.plan.has_remote_behind_nat { Match::Family(family) } else { is_taken.clone() };
 
         let mut rules = vec![Rule::new(
             [Match::Family(family)],
@@ -239,7 +248,7 @@ impl Draft<'_> {
                 "take a connection that the wire might not pass",
             ),
             Rule::new(
-                [Match::Protocol(UDP), is_taken.clone()],
+                [Match::Protocol(UDP), is_followed],
                 Action::NoteConnection(family, sending),
                 "note that the flow may get replies",
             ),
@@ -278,7 +287,7 @@ impl Draft<'_> {
             rules.extend(swallow_probes(family));
             rules.extend(pinned(family, false, Action::Accept));
             rules.extend(follow_wire(family));
-            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)));
+            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
         }
         let is_pin = has_password(Pin::Wire.password(self.plan.secret));
         rules.push(Rule::new([is_pin], Action::Drop, "discard a pin for which the set has no room"));
