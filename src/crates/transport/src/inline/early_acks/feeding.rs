@@ -7,7 +7,7 @@ use super::{
     stream::{Progress, Record},
     view::View,
 };
-use crate::inline::segment::{DATA_MAX_BYTES, FIN, Head, Segment, Seq};
+use crate::inline::segment::{ACK, DATA_MAX_BYTES, FIN, Head, Segment, Seq};
 use arctic_core::model::Mono;
 use bytes::BytesMut;
 use std::{collections::VecDeque, time::Duration};
@@ -27,6 +27,8 @@ const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 /// After this many timeouts in a row, the packets may be too large for a link on the way, and shrink to a size that fits any.
 const TIMEOUTS_BEFORE_SHRINKING: u32 = 2;
 const SMALL_PACKET_DATA_BYTES: u16 = 1024;
+/// A reset that is not the local end's counts if another one follows it this much later. The feeder's next timeout prompts that.
+const RESET_CONFIRMED_AFTER: Duration = Duration::from_millis(200);
 /// Progress is reported after this delay, or as soon as it is this large.
 const REPORT_DELAY: Duration = Duration::from_millis(10);
 const REPORT_BYTES: usize = 512 << 10;
@@ -53,6 +55,8 @@ pub(super) struct Feeding {
     recovery_end: Option<Seq>,
     timeouts: u32,
     timeout_at: Option<Mono>,
+    /// When this host first sent a reset in the local end's name, unless that end has been heard since.
+    doubted_reset_at: Option<Mono>,
 
     /// Whether the sender has asked for an ACK, which must then reach it as a packet.
     pub owes_answer: bool,
@@ -81,6 +85,7 @@ impl Feeding {
             recovery_end: None,
             timeouts: 0,
             timeout_at: None,
+            doubted_reset_at: None,
             owes_answer: false,
             has_finished: false,
             reported_ack: start,
@@ -139,6 +144,7 @@ impl Feeding {
     pub(super) fn handle_ack(&mut self, now: Mono, segment: &Segment<'_>, view: &View) -> bool {
         let Head { ack, window, .. } = segment.head;
         let is_in_flight = self.fed.is_after(ack);
+        self.doubted_reset_at = None;
         if ack.is_after(view.local.ack) {
             self.handle_advance(now, ack);
         } else if segment.is_bare_ack() && is_in_flight && window <= view.local.window {
@@ -148,6 +154,15 @@ impl Feeding {
         let delay = if ack.beyond(self.reported_ack) >= REPORT_BYTES { Duration::ZERO } else { REPORT_DELAY };
         self.report_at = Some(self.report_at.map_or(now + delay, |at| at.min(now + delay)));
         segment.is_bare_ack() && !std::mem::take(&mut self.owes_answer)
+    }
+
+    /// Returns whether a leaving reset must be ignored, because it may only answer a segment that has overtaken the held bytes.
+    ///
+    /// Segments take the wire while the sender's firewall is reloaded. Conntrack finds them beyond a container's window and does not
+    /// translate them, so this host answers them itself, with another hop limit. A rule that rejects the connection keeps answering.
+    pub(super) fn doubts_reset(&mut self, now: Mono, reset: &Head, view: &View) -> bool {
+        let is_of_host = !reset.has(ACK) && reset.hop_limit != view.local.hop_limit;
+        is_of_host && now < *self.doubted_reset_at.get_or_insert(now) + RESET_CONFIRMED_AFTER
     }
 
     fn handle_advance(&mut self, now: Mono, ack: Seq) {

@@ -225,7 +225,8 @@ impl Connection {
         self.handshake.follow(now, segment, true, &mut self.view);
         self.has_finished[1] |= head.has(FIN);
         if head.has(RST) {
-            return self.handle_leaving_reset(head);
+            let is_doubted = self.feeding.as_mut().is_some_and(|feeding| feeding.doubts_reset(now, &head, &self.view));
+            return if is_doubted { Verdict::Taken } else { self.handle_leaving_reset(head) };
         }
         if head.has(SYN) || !head.has(ACK) {
             return if self.burst().is_some() { Verdict::Taken } else { Verdict::Pass };

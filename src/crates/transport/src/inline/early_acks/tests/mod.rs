@@ -3,11 +3,11 @@
 mod world;
 
 use super::{
-    Connection, Loss, SILENCE_MAX, STALL_MAX,
+    Connection, Loss, SILENCE_MAX, STALL_MAX, Verdict,
     model::{Behaviour, State},
     sending::Held,
 };
-use crate::inline::segment::{Head, Segment, Seq};
+use crate::inline::segment::{Head, RST, Segment, Seq};
 use arctic_core::{
     model::{Doubt, Mono, Rng},
     wire::inline::Pin,
@@ -88,6 +88,21 @@ fn small_exchanges_and_doubted_connections_get_no_early_acks() {
     world.hosts[CLIENT].end.written += 100_000;
     assert!(!world.run_until(5 * SECOND, |world| !is_free(world)));
     assert_eq!(world.hosts[SERVER].end.received, 150_001);
+}
+
+// accepts: 126-1
+#[test]
+fn a_reset_of_the_receivers_host_counts_only_if_the_receiver_stays_silent() {
+    let mut world = stalled_upload();
+    let reset = |world: &mut World, after: Duration| {
+        let segment = Segment::new(Head { flags: RST, hop_limit: 65, ..Head::default() }, &[]);
+        world.with_agent(SERVER, |agent, now, out| agent.handle_leaving(now + after, &segment, true, out)).unwrap()
+    };
+    assert_eq!([Duration::ZERO, STEP].map(|after| reset(&mut world, after)), [Verdict::Taken; 2]);
+
+    world.hosts[SERVER].end.send_keepalive(world.now);
+    world.run_for(SECOND);
+    assert_eq!([Duration::ZERO, SECOND / 4].map(|after| reset(&mut world, after)), [Verdict::Taken, Verdict::Pass]);
 }
 
 // accepts: 126-1

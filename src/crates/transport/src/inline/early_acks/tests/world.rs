@@ -26,7 +26,7 @@ enum Message {
 }
 
 #[derive(Default)]
-struct Sink {
+pub(super) struct Sink {
     delivered: Vec<Sent>,
     sent: Vec<Sent>,
     notices: Vec<Notice>,
@@ -197,7 +197,11 @@ impl World {
         self.rng.below(1000) < thousandths
     }
 
-    fn with_agent<T>(&mut self, at: usize, work: impl FnOnce(&mut Connection, Mono, &mut Sink) -> T) -> Option<T> {
+    pub(super) fn with_agent<T>(
+        &mut self,
+        at: usize,
+        work: impl FnOnce(&mut Connection, Mono, &mut Sink) -> T,
+    ) -> Option<T> {
         let mut sink = Sink::default();
         let result = work(self.hosts[at].agent.as_mut()?, self.now, &mut sink);
         sink.delivered.iter().for_each(|sent| self.deliver(at, sent));
