@@ -87,6 +87,8 @@ impl Running {
         let Header { source, dest, .. } = *captured.header;
         let remote = self.touch(dest);
         if self.has_burst(subject) {
+            let now = out.now;
+            self.with_gate(out, |gate| gate.follow_held(now, subject, captured));
             return Way::Session;
         }
 

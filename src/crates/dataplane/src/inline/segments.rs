@@ -222,6 +222,10 @@ impl Running {
         if produced.delivered_bytes > 0 || ending_flags != 0 {
             self.count(&route, leaving.way, false, produced.delivered_bytes, ending_flags);
         }
+        if ending_flags != 0 {
+            let TcpEnds { local, remote } = route.ends;
+            lock(&self.admission).gate.follow_fed(out.now, Flow { protocol: TCP, local, remote }, ending_flags);
+        }
 
         for mut frame in produced.frames {
             self.send_frame(out, &mut frame, leaving);

@@ -406,6 +406,21 @@ fn the_wire_learns_of_the_end_of_a_connection_only_if_it_has_seen_its_middle() {
 }
 
 #[test]
+fn the_wire_also_learns_of_an_end_that_a_burst_has_carried() {
+    let mut pair = Pair::connected([true; 2]);
+    pair.gates[CLIENT].expose(|_| true);
+    let mut packet = vec![];
+    builder(CLIENT).tcp(PORTS[CLIENT], PORTS[SERVER], 1001, 1000).ack(1001).fin().write(&mut packet, &[]).unwrap();
+    let header = Header::parse(&packet).unwrap();
+    let subject @ Subject::Own(flow, _) = Subject::of(&packet, &header, true) else { panic!() };
+
+    pair.gates[CLIENT].follow_fed(pair.now, flow, crate::inline::segment::FIN);
+    pair.gates[CLIENT].follow_held(pair.now, subject, Captured { frame: &packet, packet: &packet, header: &header });
+    pair.run(SECOND);
+    assert_eq!(pair.probes, 3);
+}
+
+#[test]
 fn a_connection_that_a_new_process_adopts_takes_one_way_in_both_directions() {
     for is_remembered in [true, false] {
         let mut pair = Pair::new([false; 2]);

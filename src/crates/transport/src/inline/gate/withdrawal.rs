@@ -4,7 +4,10 @@
 //! a part of the middle, it waits for the end, and may refuse the next connection with the same ports for days.
 
 use super::{Captured, Gate, Way, is_within};
-use crate::inline::probe::{closing_of, withdrawal_of};
+use crate::inline::{
+    probe::{Kind, Subject, closing_of, withdrawal_of},
+    segment::FIN,
+};
 use arctic_core::{model::Mono, wire::inline::Flow};
 use std::{net::IpAddr, time::Duration};
 
@@ -31,6 +34,23 @@ impl Gate {
     pub fn expose(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
         let selected = self.flows.iter_mut().filter(|(flow, _)| is_selected(flow.remote.ip()));
         selected.for_each(|(_, entry)| entry.tcp.is_exposed = true);
+    }
+
+    /// Follows a leaving segment of a burst, whose way the gate does not choose.
+    pub fn follow_held(&mut self, now: Mono, subject: Subject, captured: Captured<'_>) {
+        let Subject::Own(flow, Kind::Segment(flags)) = subject else { return };
+        let Some(entry) = self.flows.get_mut(&flow) else { return };
+        // The burst decides whether a reset counts.
+        entry.tcp.follow(flags & FIN, true);
+        entry.used_at = now;
+        self.close_on_wire(now, flow, captured);
+    }
+
+    /// Follows a FIN or a reset that has arrived in a burst's stream.
+    pub fn follow_fed(&mut self, now: Mono, flow: Flow, flags: u8) {
+        let Some(entry) = self.flows.get_mut(&flow) else { return };
+        entry.tcp.follow(flags, false);
+        entry.used_at = now;
     }
 
     /// Shows the wire the end of a carried connection, if this segment is its last and the wire has seen a part of it.
