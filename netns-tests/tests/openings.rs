@@ -273,6 +273,22 @@ fn clients_of_a_silent_server_are_neither_refused_nor_accepted_during_a_reload()
     require!(PRODUCT);
     let mut world = World::new("silent", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
+    assert_clients_keep_waiting(&mut world, |world| world.cluster.london.reload().unwrap());
+}
+
+// accepts: 125-8
+#[test]
+fn clients_of_a_silent_server_are_not_accepted_beside_a_firewall_that_saves_its_marks() {
+    require!(PRODUCT);
+    let mut world = World::new("saved", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let chain = "type filter hook prerouting priority mangle; meta mark set 0x100; ct mark set meta mark;";
+    world.sites.london.sh(&format!("nft 'table inet saving {{ chain marks {{ {chain} }}; }}'")).unwrap();
+    assert_clients_keep_waiting(&mut world, |_| ());
+}
+
+/// Checks that clients get no response from a server that drops their SYNs, whatever happens `meanwhile`.
+fn assert_clients_keep_waiting<T>(world: &mut World, meanwhile: impl FnOnce(&mut World) -> T) {
     let (client, server) = (world.sites.client.clone(), &world.sites.server);
     drop_input(server, &format!("tcp dport {INBOX_PORT}"));
     let connect = |number: usize| {
@@ -280,14 +296,14 @@ fn clients_of_a_silent_server_are_neither_refused_nor_accepted_during_a_reload()
         client.run(|| TcpStream::connect_timeout(&address, 2 * TWO_SYNS)).map(drop).map_err(|e| e.kind())
     };
 
-    // The clients start one after another, so the kernel repeats one of their SYN-ACKs at every moment of the reload.
+    // The clients start one after another, so the kernel repeats one of their SYN-ACKs at every moment.
     let outcomes: Vec<_> = thread::scope(|scope| {
         let start = |number| {
             thread::sleep(Duration::from_millis(20));
             scope.spawn(move || connect(number))
         };
         let clients: Vec<_> = (0..50).map(start).collect();
-        let _old = world.cluster.london.reload().unwrap();
+        let _kept = meanwhile(world);
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
     assert_eq!(outcomes, [Err(ErrorKind::TimedOut); 50]);

@@ -18,8 +18,9 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long the old listener lets clients finish their handshakes at a reload. It must end before a dropped SYN is retransmitted.
-const LAST_HANDSHAKES: Duration = Duration::from_millis(200);
+/// How long the old listener lets clients finish their handshakes at a reload. It outlasts the half-open connections, because the
+/// kernel resets a repeated SYN that meets one whose listener has closed.
+const LAST_HANDSHAKES: Duration = Duration::from_millis(1300);
 
 /// The error for a TProxy listener that cannot be opened at this address.
 pub(crate) struct ListenError {

@@ -213,6 +213,17 @@ impl Source {
         service_with_mark(forwarding, self.local, mask.number(mark)).map(|(service, _)| service)
     }
 
+    /// Returns the mark of the service for a SYN-ACK that has `mark`, which a firewall may have overwritten. Returns `None` if only
+    /// the connection's interface can tell.
+    pub(super) fn service_mark(&self, mark: u32, client: IpAddr, dest: SocketAddr) -> Option<u32> {
+        let forwarding = self.forwarding.borrow();
+        let is_starting = || forwarding.services.values().all(|service| service.mark.is_none());
+        if service_with_mark(&forwarding, self.local, mark).is_some() || is_starting() {
+            return Some(mark);
+        }
+        forwarding.services.get(&forwarding.route_for(client, Destination::tcp(dest), None)?.service)?.mark
+    }
+
     fn report(
         &self,
         service: ServiceId,

@@ -305,6 +305,10 @@ impl SynAckGate {
     fn decide(self: &Arc<Self>, queue: &Arc<SynAckQueue>, mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
         let client = answer.client.ip();
+        let Some(mark) = self.source.service_mark(mark, client, answer.dest) else {
+            return self.release(queue, &answer, now);
+        };
+
         // While the SYN-ACK is held back, the handshake does not wait for the host's firewall.
         let handshake = Handshake { client, dest: answer.dest };
         self.handshakes().forget(handshake);

@@ -9,7 +9,7 @@ use super::{
     marks::{AS_PACKETS, IS_NOT_TCP},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Hook, Match, Rule, Shape, exceptions::Routes};
+use crate::kernel::{Action, ChainKind, Hook, Label, Match, Rule, Shape, exceptions::Routes};
 
 /// The socket priority that identifies the segments that the agent reinjects.
 pub const REINJECTED_PRIORITY: u32 = 0xa7c8_0000;
@@ -121,10 +121,14 @@ impl Ruleset {
     /// transparent.
     fn answers(&self) -> Vec<Rule> {
         let of_family = |family| {
-            let [is_marked, by_service] = self.has_service_mark();
+            // The mark need not be a service's. The kernel repeats a SYN-ACK just when the client repeats its SYN, and a firewall
+            // that saves its own mark has then overwritten it for a moment.
+            let is_proxied = [Match::Answering, self.lacks_connection_mark(self.mask.carried()), Match::SourceNotLocal];
+            let is_held = [Match::NotVouched(family), Match::TransparentSocket];
+            let has_no_packets = self.has_labels.then_some(Match::NoLabel(Label::Packets));
             [
                 rule(
-                    [Match::Answering, is_marked, by_service, Match::NotVouched(family), Match::TransparentSocket],
+                    Vec::from_iter(is_proxied.into_iter().chain(has_no_packets).chain(is_held)),
                     [Action::HandOver { group: ANSWERS_GROUP }],
                     "pass the SYN-ACK of a captured connection to the proxy, which decides when the client gets it",
                 ),
