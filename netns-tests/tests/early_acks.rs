@@ -74,11 +74,14 @@ fn stalled(servers: &Servers) -> [TcpStream; 2] {
     ends
 }
 
+/// Looks at the pins of bursts. Those that only choose between the wire and the session expire minutes after their connection.
 fn wait_until_nothing_is_pinned(servers: &Servers) {
     for side in [LONDON, TOKYO] {
         wait("no connection has a pin", DEADLINE, || {
-            let table = servers.host(side).sh("nft list table inet arctic_inline")?;
-            ensure!(!table.contains(&format!(". {PORT}")), "{table}");
+            let sets = servers
+                .host(side)
+                .sh("for set in busy4 busy6 held4 held6; do nft list set inet arctic_inline $set || exit; done")?;
+            ensure!(!sets.contains(&format!(". {PORT}")), "{sets}");
             Ok(())
         });
     }
