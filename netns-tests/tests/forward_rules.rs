@@ -12,7 +12,7 @@ use netns_tests::datagram::{ask_udp, packet_sender};
 use netns_tests::interfaces::{self, sysctl};
 use netns_tests::lab::Host;
 use netns_tests::service::seen_from;
-use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
+use netns_tests::topology::{CLIENT, CLIENT_V6, Profile, SERVER, SERVER_V6, TOKYO_LAN, at};
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
 };
@@ -261,6 +261,42 @@ fn a_firewall_may_save_and_restore_the_whole_fwmark() {
         "table inet fw { chain erase { type filter hook prerouting priority mangle + 1; meta mark set 0x100; ct mark set meta mark; }; }",
     );
     assert_carried(&world.sites.client);
+}
+
+// accepts: 125-2
+#[test]
+fn a_connection_outlasts_the_flush_of_a_firewall_that_restores_the_whole_fwmark() {
+    require!(PRODUCT);
+    let mut world = World::new("reflush", Profile::CLEAN);
+    // The server must not reset the segments that take plain routing while the agent is paused.
+    let silent = format!("type filter hook input priority 0; meta l4proto tcp ip6 saddr {CLIENT_V6} drop");
+    world.sites.server.sh(&format!("nft 'table inet silent {{ chain input {{ {silent}; }}; }}'")).unwrap();
+
+    for saving_hook in ["prerouting", "postrouting"] {
+        let firewall = format!(
+            "flush ruleset; table inet fw {{ counter sent {{ }}
+            chain restore {{ type filter hook prerouting priority mangle; meta mark set ct mark
+                iifname to-client tcp dport {ECHO_PORT} counter name sent; }}
+            chain restore_own {{ type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }}
+            chain save {{ type filter hook {saving_hook} priority mangle + 1; ct mark set meta mark; }}
+            }}"
+        );
+        nft(&world, &firewall);
+        world.wait_until_carried(DEADLINE);
+        // Only IPv6 lets the kernel send a reset from an address that is not its own.
+        let mut stream = connect(&world.sites.client, at(SERVER_V6, ECHO_PORT)).unwrap();
+        stream.write_all(b"1").and_then(|()| stream.read_exact(&mut [0])).unwrap();
+
+        world.cluster.london.process().pause().unwrap();
+        stream.write_all(b"2").unwrap();
+        nft(&world, &firewall);
+        eventually("the client has repeated its segment twice without Arctic's rules", DEADLINE, || {
+            let counted = nft(&world, "list counter inet fw sent");
+            !counted.contains("packets 0 ") && !counted.contains("packets 1 ")
+        });
+        world.cluster.london.process().signal(Signal::CONT).unwrap();
+        assert_eq!(stream.read_exact(&mut [0]).map_err(|e| e.kind()), Ok(()), "{saving_hook}");
+    }
 }
 
 #[test]

@@ -13,12 +13,16 @@ use crate::leaks::nft;
 use crate::segments::{Flag, RawSegment};
 use anyhow::ensure;
 use netns_tests::agent::Cli;
-use netns_tests::cluster::form;
+use netns_tests::cluster::{form, serve_with, wait_for_table};
+use netns_tests::interfaces;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, connections, eventually, exit_towards, wait};
+use netns_tests::world::{
+    DEADLINE, MIRROR_PORT, PRODUCT, World, connections, eventually, exit_towards, wait, wait_until_seen_from,
+};
 use rustix::process::Signal;
+use socket2::{Domain, Socket, Type};
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_DIRECT];
@@ -228,14 +232,8 @@ fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
     world.wait_until_carried(DEADLINE);
     let (_service, inbox) = inbox(&world.sites.server);
     let (client, agent) = (&world.sites.client, world.cluster.london.process());
-    agent.signal(Signal::STOP).unwrap();
-    // The signal takes a moment. A thread that stops between checking a SYN-ACK and sending it would send it too late.
-    wait("every thread has stopped", DEADLINE, || {
-        for task in std::fs::read_dir(format!("/proc/{}/task", agent.pid()))? {
-            ensure!(std::fs::read_to_string(task?.path().join("status"))?.contains("State:\tT"));
-        }
-        Ok(())
-    });
+    // A thread that stops between checking a SYN-ACK and sending it would send it too late.
+    agent.pause().unwrap();
     thread::scope(|scope| {
         let waiting = SERVERS.map(|server| scope.spawn(move || post(client, server, DEADLINE)));
         // The pause must exceed one second, after which the kernel drops a half-open connection.
@@ -273,7 +271,16 @@ fn clients_of_a_silent_server_are_neither_refused_nor_accepted_during_a_reload()
     require!(PRODUCT);
     let mut world = World::new("silent", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
-    assert_clients_keep_waiting(&mut world, |world| world.cluster.london.reload().unwrap());
+    assert_clients_keep_waiting(&mut world, &[SERVER, SERVER_V6], |world| world.cluster.london.reload().unwrap());
+}
+
+fn overwrite_marks(gateway: &Host, hook: &str) {
+    let chain = format!("type filter hook {hook} priority mangle; meta mark set 0x100; ct mark set meta mark;");
+    gateway
+        .sh(&format!(
+            "nft 'add table inet saving; delete table inet saving; table inet saving {{ chain marks {{ {chain} }}; }}'"
+        ))
+        .unwrap();
 }
 
 // accepts: 125-8
@@ -282,29 +289,57 @@ fn clients_of_a_silent_server_are_not_accepted_beside_a_firewall_that_saves_its_
     require!(PRODUCT);
     let mut world = World::new("saved", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
-    let chain = "type filter hook prerouting priority mangle; meta mark set 0x100; ct mark set meta mark;";
-    world.sites.london.sh(&format!("nft 'table inet saving {{ chain marks {{ {chain} }}; }}'")).unwrap();
-    assert_clients_keep_waiting(&mut world, |_| ());
+    for hook in ["prerouting", "postrouting"] {
+        overwrite_marks(&world.sites.london, hook);
+        assert_clients_keep_waiting(&mut world, &[SERVER, SERVER_V6], |_| ());
+        world.wait_until_carried(DEADLINE);
+    }
+}
+
+// accepts: 125-8
+#[test]
+fn clients_of_an_interface_are_not_accepted_beside_a_firewall_that_saves_its_marks() {
+    require!(interfaces::PRODUCT);
+    let mut world = World::new("saved-link", Profile::CLEAN);
+    let (client, operator) = (world.sites.client.clone(), &world.cluster.operator);
+    operator.ok(&["services", "delete", &world.tcp, "--yes"]).unwrap();
+    let flags = ["--requires-interface", "--desired-ipv4", "10.71.1.50/24"];
+    let id = serve_with(operator, &flags, &["10.71.2.0/24"]).unwrap();
+    wait_for_table(&world.sites.london, &id[..15]).unwrap();
+    wait("the interface has its address", DEADLINE, || client.sh("ping -c1 -W1 10.71.1.50").map(drop));
+    client.route("10.71.2.0/24", "10.71.1.50").unwrap();
+
+    for hook in ["prerouting", "postrouting"] {
+        overwrite_marks(&world.sites.london, hook);
+        wait_until_seen_from(&client, SERVER, exit_towards(SERVER));
+        assert_clients_keep_waiting(&mut world, &[SERVER], |_| ());
+    }
 }
 
 /// Checks that clients get no response from a server that drops their SYNs, whatever happens `meanwhile`.
-fn assert_clients_keep_waiting<T>(world: &mut World, meanwhile: impl FnOnce(&mut World) -> T) {
-    let (client, server) = (world.sites.client.clone(), &world.sites.server);
-    drop_input(server, &format!("tcp dport {INBOX_PORT}"));
-    let connect = |number: usize| {
-        let address = at([SERVER, SERVER_V6][number % 2], INBOX_PORT);
-        client.run(|| TcpStream::connect_timeout(&address, 2 * TWO_SYNS)).map(drop).map_err(|e| e.kind())
-    };
+fn assert_clients_keep_waiting<T>(world: &mut World, servers: &[IpAddr], meanwhile: impl FnOnce(&mut World) -> T) {
+    let (client, server) = (world.sites.client.clone(), world.sites.server.clone());
+    drop_input(&server, &format!("tcp dport {INBOX_PORT} counter"));
 
     // The clients start one after another, so the kernel repeats one of their SYN-ACKs at every moment.
-    let outcomes: Vec<_> = thread::scope(|scope| {
-        let start = |number| {
-            thread::sleep(Duration::from_millis(20));
-            scope.spawn(move || connect(number))
-        };
-        let clients: Vec<_> = (0..50).map(start).collect();
-        let _kept = meanwhile(world);
-        clients.into_iter().map(|client| client.join().unwrap()).collect()
+    let start = |ip: &IpAddr| {
+        thread::sleep(Duration::from_millis(20));
+        let address = at(*ip, INBOX_PORT);
+        let socket = client.run(|| Socket::new(Domain::for_address(address), Type::STREAM, None)).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        socket.connect(&address.into()).expect_err("the handshake has only begun");
+        socket
+    };
+    let sockets = Vec::from_iter(servers.iter().cycle().take(50).map(start));
+    let _kept = meanwhile(world);
+    eventually("the server has dropped a SYN", DEADLINE, || {
+        !server.sh("nft list table inet outage").unwrap().contains("packets 0 ")
     });
-    assert_eq!(outcomes, [Err(ErrorKind::TimedOut); 50]);
+    thread::sleep(2 * TWO_SYNS);
+
+    for socket in sockets {
+        assert_eq!(socket.take_error().unwrap().map(|e| e.kind()), None);
+        assert!(socket.peer_addr().is_err(), "a client has connected");
+    }
+    server.sh("nft delete table inet outage").unwrap();
 }

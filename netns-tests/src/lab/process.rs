@@ -61,6 +61,18 @@ impl Process {
         Ok(())
     }
 
+    /// Sends SIGSTOP, and waits until that has stopped every thread.
+    pub fn pause(&mut self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+        crate::deadline::wait("every thread has stopped", crate::deadline::DEADLINE, || {
+            for task in std::fs::read_dir(format!("/proc/{}/task", self.pid()))? {
+                anyhow::ensure!(std::fs::read_to_string(task?.path().join("status"))?.contains("State:\tT"));
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
     /// Sends SIGTERM to the process, and SIGKILL if it is still running after `grace`.
     pub fn stop(&mut self, grace: Duration) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;

@@ -33,11 +33,12 @@ pub struct SynAck {
 /// What the rules pass to the proxy.
 pub enum Passed {
     Answer(SynAck),
-    /// A client's SYN has a DSCP. This precedes its SYN-ACK.
-    Dscp {
+    /// A client's SYN, with the fwmark of its service. This precedes its SYN-ACK.
+    Syn {
         client: SocketAddr,
         dest: SocketAddr,
         dscp: u8,
+        mark: u32,
     },
 }
 
@@ -49,7 +50,7 @@ impl Passed {
             return SynAck::parse(packet, mark).map(Self::Answer);
         }
         let class = if client.is_ipv4() { packet[1] } else { packet[0] << 4 | packet[1] >> 4 };
-        Some(Self::Dscp { client, dest, dscp: class >> 2 })
+        Some(Self::Syn { client, dest, dscp: class >> 2, mark })
     }
 }
 

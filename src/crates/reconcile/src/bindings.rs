@@ -48,7 +48,9 @@ pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
 /// Returns a filter for the entries of proxied connections, which end with the agent. A client that connected from the same port
 /// again would reuse such an entry, which no masquerading applies to.
 pub(super) fn of_proxy(mask: MarkMask) -> FlowFilter {
-    Box::new(move |flow: &TrackedFlow| flow.protocol == TCP && mask.services().contains(&mask.number(flow.mark)))
+    Box::new(move |flow: &TrackedFlow| {
+        flow.is_proxied || flow.protocol == TCP && mask.services().contains(&mask.number(flow.mark))
+    })
 }
 
 /// Selects the flows that this host has delivered from an alias.
@@ -90,7 +92,15 @@ mod tests {
         let is_stale = stale(mask, Forwarding::new(1, [].into(), [].into(), &[service]).into(), |_, _| false);
         for (is_masqueraded, mark) in [(false, 0), (true, 0), (false, mask.carried()), (true, mask.carried())] {
             let (source, dest) = ([251, 97, 128, 1].into(), [10, 9, 0, 2].into());
-            let flow = TrackedFlow { protocol: UDP, source, dest, ports: Some((5060, 5060)), is_masqueraded, mark };
+            let flow = TrackedFlow {
+                protocol: UDP,
+                source,
+                dest,
+                ports: Some((5060, 5060)),
+                is_masqueraded,
+                mark,
+                is_proxied: false,
+            };
             assert_eq!(is_stale(&flow), !is_masqueraded, "{flow:?}");
         }
     }

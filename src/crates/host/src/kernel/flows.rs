@@ -17,6 +17,8 @@ pub struct TrackedFlow {
     /// Whether source NAT changes the sender's address.
     pub is_masqueraded: bool,
     pub mark: u32,
+    /// Whether its labels show a connection of the proxy.
+    pub is_proxied: bool,
 }
 
 /// A predicate that selects the conntrack entries to delete. It runs on another thread, once for each entry of the

@@ -354,8 +354,10 @@ fn parse(message: &Message) -> Option<TrackedFlow> {
     let entry = message.payload.get(HEADER_BYTES..)?;
     let (original, reply) = (attribute(entry, TUPLE_ORIGINAL)?, attribute(entry, TUPLE_REPLY)?);
     let source = address(original, SOURCE)?;
+    let protocol = *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?;
     Some(TrackedFlow {
-        protocol: *attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
+        protocol,
+        is_proxied: protocol == ip::TCP && has_label(message, Label::Carried) && !has_label(message, Label::Packets),
         source,
         dest: address(reply, SOURCE)?,
         ports: port(original, SOURCE_PORT).zip(port(reply, SOURCE_PORT)),

@@ -11,13 +11,13 @@ use super::{
     cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
-    dscps::Dscps,
     flow_span,
     hedge::{NotOpened, refused},
     moves::Moves,
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
+    reported_syns::ReportedSyns,
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -78,7 +78,7 @@ pub(crate) struct Source {
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
     pub destinations: Destinations,
-    pub dscps: Dscps,
+    pub reported_syns: ReportedSyns,
     pub marks: Mutex<MarkReader>,
     pub targets: Targets,
     pub outages: Outages,
@@ -209,19 +209,26 @@ impl Source {
     /// interface. The socket knows only the interface of the final ACK, which the forward rules have not judged.
     fn service_of_syn(&self, forwarding: &Forwarding, client: SocketAddr, dest: SocketAddr) -> Option<ServiceId> {
         let mask = MarkMask::new(self.sessions.sockets.mark).filter(|_| forwarding.has_interfaces())?;
-        let mark = lock(&self.marks).read(dest, client).inspect_err(|e| tracing::debug!("{e}")).ok()??;
-        service_with_mark(forwarding, self.local, mask.number(mark)).map(|(service, _)| service)
+        let tracked = lock(&self.marks).read(dest, client).inspect_err(|e| tracing::debug!("{e}")).ok().flatten();
+        let mark = self.service_mark(forwarding, mask.number(tracked.unwrap_or(0)), client, dest)?;
+        service_with_mark(forwarding, self.local, mark).map(|(service, _)| service)
     }
 
-    /// Returns the mark of the service for a SYN-ACK that has `mark`, which a firewall may have overwritten. Returns `None` if only
-    /// the connection's interface can tell.
-    pub(super) fn service_mark(&self, mark: u32, client: IpAddr, dest: SocketAddr) -> Option<u32> {
-        let forwarding = self.forwarding.borrow();
-        let is_starting = || forwarding.services.values().all(|service| service.mark.is_none());
-        if service_with_mark(&forwarding, self.local, mark).is_some() || is_starting() {
+    /// Returns the mark of the service for a connection that has `mark`, which a firewall may have overwritten.
+    pub(super) fn service_mark(
+        &self,
+        forwarding: &Forwarding,
+        mark: u32,
+        client: SocketAddr,
+        dest: SocketAddr,
+    ) -> Option<u32> {
+        if service_with_mark(forwarding, self.local, mark).is_some() {
             return Some(mark);
         }
-        forwarding.services.get(&forwarding.route_for(client, Destination::tcp(dest), None)?.service)?.mark
+        if forwarding.has_interfaces() {
+            return self.reported_syns.mark_of((client, dest), Instant::now());
+        }
+        forwarding.services.get(&forwarding.route_for(client.ip(), Destination::tcp(dest), None)?.service)?.mark
     }
 
     fn report(
@@ -349,7 +356,7 @@ impl Source {
         let started = Instant::now();
         self.counters.service(service).attempted.fetch_add(1, Relaxed);
         let mut opening = self.opening(service, source, dest);
-        let dscp = self.dscps.take((source, dest), started);
+        let dscp = self.reported_syns.take_dscp((source, dest), started);
         let mut needs_short_header = false;
         loop {
             let forwarding = self.forwarding.borrow().clone();

@@ -22,6 +22,7 @@ mod unfinished;
 
 use super::{
     destinations::Destinations,
+    reported_syns::ReportedSyn,
     source::{Ahead, Opened, Source},
 };
 use crate::{
@@ -272,8 +273,9 @@ impl SynAckGate {
                     for passed in received {
                         let answer = match passed {
                             Passed::Answer(answer) => answer,
-                            Passed::Dscp { client, dest, dscp } => {
-                                self.source.dscps.note((client, dest), dscp, Instant::now());
+                            Passed::Syn { client, dest, dscp, mark } => {
+                                let syn = ReportedSyn { dscp, mark: mask.number(mark), at: Instant::now() };
+                                self.source.reported_syns.note((client, dest), syn);
                                 continue;
                             }
                         };
@@ -302,18 +304,19 @@ impl SynAckGate {
         }
     }
 
-    fn decide(self: &Arc<Self>, queue: &Arc<SynAckQueue>, mark: u32, answer: SynAck, made_at: Instant) {
+    fn decide(self: &Arc<Self>, queue: &Arc<SynAckQueue>, tracked_mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
         let client = answer.client.ip();
-        let Some(mark) = self.source.service_mark(mark, client, answer.dest) else {
-            return self.release(queue, &answer, now);
-        };
-
         // While the SYN-ACK is held back, the handshake does not wait for the host's firewall.
         let handshake = Handshake { client, dest: answer.dest };
         self.handshakes().forget(handshake);
-        let answers_early = self.source.forwarding.borrow().answers_early.contains(&mark);
-        let may_guess = answers_early && !self.source.reachability.is_in_doubt(mark);
+
+        // The routes of a new process may not be known yet. The rules judge the client's next SYN afresh.
+        let forwarding = self.source.forwarding.borrow().clone();
+        let Some(mark) = self.source.service_mark(&forwarding, tracked_mark, answer.client, answer.dest) else {
+            return;
+        };
+        let may_guess = forwarding.answers_early.contains(&mark) && !self.source.reachability.is_in_doubt(mark);
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
@@ -328,7 +331,11 @@ impl SynAckGate {
                 return self.source.counters.refuse(Refusal::Busy, detail);
             };
             self.lifecycle.spawn_flow(self.clone().connect_first(queue.clone(), answer, mark, made_at, share));
-        } else if may_guess && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
+        } else if may_guess
+            && mark == tracked_mark
+            && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now)
+        {
+            // The fast path goes by the connection's mark, so an overwritten one would open it for other services too.
             self.handshakes().begin(handshake, now);
             log_failure(queue.vouch(&answer), &answer);
         } else {

@@ -275,6 +275,8 @@ pub struct Ruleset {
     /// Whether the SYN-ACK of a captured connection is held back until Arctic's TCP proxy releases it to the client
     /// (dataplane.md §1).
     pub engine_answers: bool,
+    /// Whether a service of this host answers its clients early, and so may use the SYN-ACK fast path.
+    pub answers_early: bool,
     /// Whether rules can pass packets to the agent by nflog.
     pub can_log: bool,
     pub entry: TcpEntry,
@@ -335,6 +337,7 @@ impl Default for Ruleset {
             lacks: BTreeSet::new(),
             is_v6_off: false,
             engine_answers: false,
+            answers_early: false,
             can_log: false,
             entry: TcpEntry::default(),
             exceptions: Exceptions::default(),

@@ -108,10 +108,11 @@ impl Ruleset {
     fn entering_tunnel(&self) -> Vec<Rule> {
         let [mark_connection, remember] = self.carry();
         let to_alias = |family| accept([Match::Dest(alias_network(family))], "skip a reply to a remote client");
+        // A firewall must not save the service's fwmark again, which `disarm_restored_mark` has taken from the connection.
         let note_verdict = |family| {
             rule(
                 [Match::NotOpening],
-                [Action::NoteJudged(family)],
+                [Action::NoteJudged(family), self.mark(0)],
                 "remember that the forward chains accept this connection",
             )
         };

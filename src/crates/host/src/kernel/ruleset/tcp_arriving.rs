@@ -192,7 +192,7 @@ impl Ruleset {
             discard([Match::Invalid], "discard invalid segments, so that they cause no reset"),
             self.keep_as_packets(),
             self.check_need_for_packets(),
-            self.report_dscp(),
+            self.report_syn(),
             from_clients,
             self.proxied_families().filter_map(|family| self.intercept.of(family)).map(intercept),
             // The segment has already been routed to this host, whose IPv6 stack would refuse the connection.
@@ -203,11 +203,15 @@ impl Ruleset {
         ]
     }
 
-    /// The proxy learns of a connection by its SYN-ACK, which does not show the client's DSCP.
-    fn report_dscp(&self) -> Vec<Rule> {
+    /// The proxy learns of a connection by its SYN-ACK, which does not show the client's DSCP. If a firewall overwrites the
+    /// connection's mark, it does not show the service either, which addresses alone cannot tell once a route names an interface.
+    fn report_syn(&self) -> Vec<Rule> {
+        let names_interface = self.captures.iter().any(|capture| capture.interface.is_some());
         let report = |family| {
-            let marked = [Match::Family(family), Match::HasDscp(family), Match::Opening];
-            rule(marked, [Action::Report { group: ANSWERS_GROUP }], "tell the proxy the DSCP of the connection")
+            let mut is_news = vec![Match::Family(family)];
+            is_news.extend((!names_interface).then_some(Match::HasDscp(family)));
+            is_news.push(Match::Opening);
+            rule(is_news, [Action::Report { group: ANSWERS_GROUP }], "tell the proxy the DSCP and the service")
         };
         rules![self.engine_answers.then(|| self.proxied_families().map(report))]
     }

@@ -103,6 +103,7 @@ impl Ruleset {
 
         rules![
             jump([Match::Answering], "answers"),
+            self.disarm_restored_mark(),
             rule([self.has_own_socket()], [self.accept_with_mark(own)], to_client),
             self.has_tcp_packets().then(|| jump([AS_PACKETS], "packets_leaving")),
             // No rule can read the mark of a socket that the proxy has not accepted yet, or has closed.
@@ -117,26 +118,38 @@ impl Ruleset {
         ]
     }
 
+    /// Returns the rule for a firewall that restores the connection's mark to the segments of the proxy. While a flush has deleted
+    /// these rules, a service's mark would route them back into this host, which would then reset the proxy's own socket.
+    fn disarm_restored_mark(&self) -> Rule {
+        let is_not_own = Match::MarkIsNot { value: self.mask.own(), mask: self.mask.bits() };
+        rule(
+            [is_not_own, self.has_any_mark(), Match::Reply, Match::DestForwarded],
+            [self.mark_connection(self.mask.carried())],
+            "give the firewall a mark to restore that no policy rule matches",
+        )
+    }
+
     /// Returns the rules that pass the kernel's SYN-ACKs to the proxy. It later sends them through a raw socket, which is not
     /// transparent.
     fn answers(&self) -> Vec<Rule> {
         let of_family = |family| {
-            // The mark need not be a service's. The kernel repeats a SYN-ACK just when the client repeats its SYN, and a firewall
-            // that saves its own mark has then overwritten it for a moment.
-            let is_proxied = [Match::Answering, self.lacks_connection_mark(self.mask.carried()), Match::SourceNotLocal];
-            let is_held = [Match::NotVouched(family), Match::TransparentSocket];
-            let has_no_packets = self.has_labels.then_some(Match::NoLabel(Label::Packets));
-            [
+            // The connection's mark is no condition, because a firewall may have overwritten it.
+            let mut is_held = vec![Match::Answering, Match::Family(family), Match::SourceNotLocal];
+            is_held.extend(self.has_labels.then_some(Match::NoLabel(Label::Packets)));
+            is_held.extend(self.answers_early.then_some(Match::NotVouched(family)));
+            is_held.push(Match::TransparentSocket);
+
+            rules![
                 rule(
-                    Vec::from_iter(is_proxied.into_iter().chain(has_no_packets).chain(is_held)),
+                    is_held,
                     [Action::HandOver { group: ANSWERS_GROUP }],
                     "pass the SYN-ACK of a captured connection to the proxy, which decides when the client gets it",
                 ),
-                rule(
+                self.answers_early.then(|| rule(
                     [Match::Answering, Match::Priority(VOUCHING_PRIORITY), Match::Family(family)],
                     [Action::Vouch(family)],
                     "enable the SYN-ACK fast path for a destination that keeps accepting connections",
-                ),
+                )),
             ]
         };
         rules![self.count(Place::Answered, &[]), self.engine_answers.then(|| self.proxied_families().map(of_family))]

@@ -24,6 +24,7 @@ impl FakeKernel {
             ports: Some((port, 443)),
             is_masqueraded: false,
             mark: 0,
+            is_proxied: false,
         });
     }
 
