@@ -75,6 +75,15 @@ impl Pair {
         });
     }
 
+    fn wait_for_status(&self, state: &str, words: &str) {
+        wait("status follows the target", DEADLINE, || {
+            let status = self.at_london.run(&["status"])?.stdout;
+            let status = Vec::from_iter(status.split_whitespace()).join(" ");
+            ensure!(status.contains(state) && status.contains(words), "{status}");
+            Ok(())
+        });
+    }
+
     fn stop_london(&mut self) -> AgentSettings {
         let london = self.london.take().unwrap();
         let settings = london.settings().clone();
@@ -226,6 +235,30 @@ fn untracked_tcp_is_carried() {
 
 // accepts: 125-3
 #[test]
+fn named_quotas_and_limits_of_bytes_at_the_target_are_found() {
+    require!(PRODUCT);
+    let pair = Pair::routed("objects", |_| ());
+    let objects = "quota monthly { over 1 mbytes }; limit slow { rate over 1 mbytes/second }";
+    for (port, kind, rule) in [
+        (7, "quota", "quota name ip daddr map { 10.71.2.2 : monthly } drop"),
+        (8, "limit of bytes", "limit name slow drop"),
+    ] {
+        let _mirror = TcpService::mirror(&pair.sites.server, at(SERVER, port)).unwrap();
+        let chain = format!("chain f {{ type filter hook forward priority 0; {rule}; }}");
+        rules(&pair.sites.tokyo, &format!("table inet limits {{ {objects}; {chain}; }}"));
+        wait("the rule is named", DEADLINE, || {
+            seen_from(&pair.sites.client, at(SERVER, port))?;
+            let status = pair.at_tokyo.run(&["status"])?.stdout;
+            let status = Vec::from_iter(status.split_whitespace()).join(" ");
+            ensure!(status.contains(&format!("{kind} in rule 1 of chain f")), "{status}");
+            Ok(())
+        });
+        rules(&pair.sites.tokyo, "delete table inet limits");
+    }
+}
+
+// accepts: 125-3
+#[test]
 fn a_limit_of_open_connections_at_the_target_holds_and_is_named() {
     require!(PRODUCT);
     let pair = Pair::routed("connlimit", |_| ());
@@ -293,19 +326,55 @@ fn a_host_with_offers_delivers_only_those_until_a_policy_widens_that() {
     pair.wait_until_carried();
 
     let said = pair.route(DIRECT_NET);
-    assert!(said.contains("arctic policy allow --to 10.71.3.0/24"), "{said}");
+    let rules = "'allow to 10.71.2.0/24' 'allow from london to 10.71.3.0/24'";
+    assert!(said.contains(&format!(r"`printf '%s\n' {rules} | arctic policy set -`")), "{said}");
     assert!(seen_from(&pair.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).is_err());
-    wait("status names the route", DEADLINE, || {
-        let status = pair.at_london.run(&["status"])?.stdout;
-        ensure!(status.contains("degraded") && status.contains("has not agreed"), "{status}");
-        Ok(())
-    });
+    pair.wait_for_status("degraded", "has not agreed");
 
     let token = pair.tokyo.as_ref().unwrap().settings().recovery_token();
     let allow = ["policy", "allow", "--to", DIRECT_NET, "--recovery-token-file", token.to_str().unwrap()];
     let said = pair.at_tokyo.run(&allow).unwrap().stderr;
     assert!(said.contains("to keep them, run `arctic policy allow --to 10.71.2.0/24`"), "{said}");
     assert_eq!(seen_from(&pair.sites.client, at(SERVER_DIRECT, MIRROR_PORT)).unwrap().to_string(), "10.71.3.1");
+}
+
+// accepts: 125-4, 125-11
+#[test]
+fn a_policy_that_refuses_a_whole_route_is_named_with_the_rule_that_keeps_it() {
+    require!(PRODUCT);
+    let pair = Pair::routed("first-policy", |_| ());
+    let token = pair.tokyo.as_ref().unwrap().settings().recovery_token();
+    let allow = |clauses: &[&str]| {
+        let command = [&["policy", "allow", "--recovery-token-file", token.to_str().unwrap()], clauses].concat();
+        pair.at_tokyo.run(&command).unwrap().stderr
+    };
+
+    let said = allow(&["--to", DIRECT_NET]);
+    assert!(said.contains("`arctic policy allow --from london --to 10.71.2.0/24`"), "{said}");
+    pair.wait_for_status("degraded", "has not agreed");
+
+    allow(&["--from", "london", "--to", SERVER_NET]);
+    pair.wait_until_carried();
+    pair.wait_for_status("ready", "");
+}
+
+// accepts: 125-11
+#[test]
+fn status_names_a_route_that_its_target_could_only_send_to_the_provider() {
+    require!(PRODUCT);
+    let pair = Pair::routed("lan-down", |_| ());
+    let uplink = "ip link add wan up type veth peer name modem && ip link set modem up \
+        && ip address add 203.0.113.2/24 dev wan && ip route replace default via 203.0.113.1";
+    let lan = "ip link add lan up type veth peer name switch && ip link set switch up \
+        && ip address add 10.99.0.1/24 dev lan";
+    pair.sites.tokyo.sh(&format!("{uplink} && {lan}")).unwrap();
+    pair.route("10.99.0.0/24");
+    pair.wait_for_status("ready", "");
+
+    pair.sites.tokyo.sh("ip link set lan down").unwrap();
+    pair.wait_for_status("degraded", "only its default route leads there");
+    pair.sites.tokyo.sh("ip link set lan up").unwrap();
+    pair.wait_for_status("ready", "");
 }
 
 // accepts: 125-5

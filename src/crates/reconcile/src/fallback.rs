@@ -6,7 +6,7 @@ use super::{
     held,
 };
 use arctic_core::{
-    model::{Route, Service},
+    model::{Finding, Route, Service},
     routing::{
         CompiledRoute, Fallback, FallbackFacts, PlainRoutes, is_default_route, overlap, private_ranges, sort_routes,
     },
@@ -100,4 +100,20 @@ pub(super) fn unrouted(desired: &Desired, compiled: &Compiled, routes: &PlainRou
         }
     }
     IpNet::aggregate(&networks)
+}
+
+/// Names the routes to this host that carry nothing, because all of their destination is `unrouted`.
+pub(super) fn undeliverable_routes(desired: &Desired, unrouted: &[IpNet]) -> Vec<Finding> {
+    let incoming = desired.services.iter().filter(|service| Some(service.body.target_peer_id) == desired.local);
+    let finding = |service: &Service| {
+        let mut dests = service.body.routes.iter().filter_map(|route| route.dest_cidr);
+        let dest = dests.find(|dest| unrouted.iter().any(|network| network.contains(dest)))?;
+
+        let name = &service.body.name;
+        let cause = format!("service {name} routes {dest} to this host, but only its default route leads there");
+        let fix = "Check the interface to that network, or add a kernel route for it. If the provider's router \
+                   does lead there, update the service with --fail-open.";
+        Some(Finding::new("route.refused", cause, fix))
+    };
+    incoming.filter_map(finding).collect()
 }

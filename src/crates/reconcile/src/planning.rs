@@ -105,6 +105,7 @@ impl Plan {
         let ruleset = ruleset(&compiled, entry, exceptions, observed, previous);
 
         conflicts.extend(neighbours::hidden_by_bridges(&mut compiled, &observed.host, &ruleset));
+        conflicts.extend(fallback::undeliverable_routes(&observed.desired, &ruleset.unrouted));
         conflicts.extend(observed.features.findings(ruleset.is_target));
         if ruleset.entry != TcpEntry::Input && !observed.features.can_forward_tcp {
             conflicts.push(tcp_entry::not_permitted());
@@ -186,6 +187,7 @@ fn ruleset(
         delivery: features.delivery.filter(|_| tcp_entry::is_judging_target(compiled)),
         can_log: observed.engine_answers,
         engine_answers: observed.engine_answers && !captures.is_empty(),
+        answers_early: !forwarding.answers_early.is_empty(),
 
         is_target: tcp_entry::is_target(compiled),
         is_inline: forwarding.inline.own.is_some(),

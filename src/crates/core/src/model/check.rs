@@ -69,7 +69,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("policy.cluster", Fail, "every member enforces the policy of the cluster"),
     ("policy.closed", Warn, "no policy refuses all traffic"),
     ("policy.conflict", Warn, "the changes of the cluster's policy agree"),
-    ("route.refused", Fail, "this host has agreed to deliver a part of every route to it"),
+    ("route.refused", Fail, "this host delivers a part of every route to it"),
     ("route.foreign", Warn, "no other member has made a route for this inline server"),
     ("member.restricted", Fail, "every peer enforces the limits of restricted members"),
     ("member.names", Warn, "no two members have the same name"),

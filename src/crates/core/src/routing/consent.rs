@@ -6,7 +6,6 @@ use crate::{
     wire::record::SiteRecord,
 };
 use ipnet::IpNet;
-use std::collections::BTreeSet;
 
 /// Completes a sentence about a host that delivers nothing.
 pub const NOTHING_AGREED: &str = "has agreed to deliver nothing that other members route to it; to change that, run `arctic \
@@ -38,12 +37,6 @@ impl Consent {
         &self.offers
     }
 
-    /// Returns the networks to which the host has agreed by an offer or an inherited route.
-    pub fn networks(&self) -> Vec<IpNet> {
-        let inherited = self.inherited.iter().filter_map(|(_, dest, _)| *dest);
-        BTreeSet::from_iter(self.offers.iter().copied().chain(inherited)).into_iter().collect()
-    }
-
     /// Adds the routes to `host` that `inherited` lists.
     pub fn with_inherited(mut self, host: PeerId, services: &[Service], inherited: &Inherited) -> Self {
         for service in services.iter().filter(|service| service.body.targets().any(|target| target == host)) {
@@ -69,6 +62,26 @@ impl Consent {
         };
         self.offers_cover(from, network, internet().iter().any(|public| overlap(*public, network)))
             || self.inherited.iter().any(is_inherited)
+    }
+
+    /// Returns whether the host delivers a peer's whole route, by inheritance or because it follows that peer's routes.
+    pub fn covers_all_of(&self, from: PeerId, network: IpNet) -> bool {
+        let is_inherited = |(peer, dest, _): &(PeerId, Option<IpNet>, Ports)| {
+            *peer == from && dest.is_none_or(|dest| dest.contains(&network))
+        };
+        let is_public = internet().iter().any(|public| public.contains(&network));
+        self.follows_routes_to(network) && (is_public || !from.is_restricted())
+            || self.inherited.iter().any(is_inherited)
+    }
+
+    /// Returns whether a network has public addresses that the host delivers for any peer without offering them by name.
+    pub fn covers_public_part_of(&self, network: IpNet) -> bool {
+        self.follows_routes_to(network) && internet().iter().any(|public| overlap(*public, network))
+    }
+
+    fn follows_routes_to(&self, network: IpNet) -> bool {
+        self.offers.is_empty() && !self.needs_offers
+            || self.offers.iter().any(|offer| is_default_route(*offer) && overlap(*offer, network))
     }
 
     /// Returns whether the host passes a peer's traffic on to a site that offers its destination, and so has agreed itself.

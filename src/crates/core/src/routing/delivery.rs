@@ -110,7 +110,7 @@ impl Forwarding {
             }
             (Withheld::NotAgreed, _) => {
                 let reason =
-                    "this host has not agreed to deliver there; `arctic policy allow --to NETWORK` widens that";
+                    "this host has not agreed to deliver there; `arctic doctor` there names the rules that allow it";
                 (Some(Policy::default().rule_of(Denial::NotAllowed)), reason.to_owned())
             }
             (Withheld::SiteDown, _) => (None, "the address is at another site, which is down".to_owned()),

@@ -3,45 +3,121 @@
 use super::Sites;
 use arctic_cluster::membership::{published_policy, site_record};
 use arctic_core::{
-    model::{Family, Finding, PeerId, Policy, Route, Service, shell_word},
-    routing::{Consent, is_default_route, overlap},
+    model::{Family, Finding, PeerId, Policy, Ports, Route, Service, same_name, shell_word},
+    routing::{Consent, internet, is_default_route, overlap},
 };
+use arctic_reconcile::is_between_servers;
 use arctic_store::{StoreError, View};
 use ipnet::IpNet;
+use std::collections::BTreeSet;
+
+const ALLOW: &str = "arctic policy allow";
+
+/// Traffic that an `allow` rule could name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Allowance {
+    /// No peer stands for all of them.
+    from: Option<PeerId>,
+    /// No network stands for the Internet.
+    to: Option<IpNet>,
+    ports: Ports,
+}
+
+impl Allowance {
+    fn for_all(to: IpNet) -> Self {
+        Self { from: None, to: Some(to).filter(|to| !is_default_route(*to)), ports: Ports::ANY }
+    }
+
+    /// A restricted member gets only the Internet from a route for everything.
+    fn of_route(from: PeerId, to: IpNet, ports: Ports) -> Self {
+        Self { from: Some(from), to: Some(to).filter(|to| !(is_default_route(*to) && from.is_restricted())), ports }
+    }
+
+    /// Returns whether an `allow` rule of a policy may match a part of this traffic.
+    fn is_partly_in(&self, policy: &Policy) -> bool {
+        let networks = if self.to.is_some() { self.to.as_slice() } else { internet() };
+        policy.rules.iter().filter(|rule| rule.allows).any(|rule| {
+            let names_sender = self.from.is_none_or(|from| rule.from.is_empty() || rule.from.contains(&from));
+            let names_dest =
+                rule.to.is_empty() || rule.to.iter().any(|to| networks.iter().any(|net| overlap(*to, *net)));
+            (names_sender || policy.source_networks(rule).next().is_some()) && names_dest
+        })
+    }
+}
+
+/// A part of a rule, such as `to 10.1.0.0/24`.
+#[derive(PartialEq, Eq)]
+struct Clause {
+    keyword: &'static str,
+    value: String,
+}
+
+/// A route of which its target would deliver nothing.
+struct RefusedRoute {
+    dest: IpNet,
+    /// The command that allows it on the target, and takes nothing from other routes.
+    fix: String,
+}
 
 /// Returns a warning for each target of a service that would deliver nothing of one of its routes.
 pub fn consent_warnings(view: &View<'_>, service: &Service) -> Result<Vec<String>, StoreError> {
     let mut warnings = vec![];
     for target in service.body.targets() {
         let consent = Consent::of(target, &site_record(view, target)?);
-        let Some(refused) = refused_network(view, service, target, &consent)? else { continue };
+        let Some(RefusedRoute { dest, fix }) = refused_route(view, service, target, &consent)? else { continue };
+
+        // Only the target knows which of its other routes are older than its upgrade, and so must be kept.
+        let services = view.capturing_services()?;
+        let others = services.iter().filter(|other| other.body.targets().any(|peer| peer == target));
+        let mut routes = others.flat_map(|other| other.body.routes.iter().map(move |route| (other, route)));
+        let may_have_inherited = published_policy(view, target)?.is_none()
+            && routes.any(|(other, route)| {
+                let is_unexplained = |to| to != dest && !consent.covers_part_of(other.body.source_peer_id, to);
+                !other.body.automatic && dest_of(route).is_some_and(is_unexplained)
+            });
+        let fix = if may_have_inherited { "arctic doctor" } else { &fix };
 
         let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
-        let command = allowing([refused].into_iter().chain(consent.networks()));
-        warnings.push(format!("{name} has not agreed to deliver traffic for {refused}; run `{command}` as root there"));
+        warnings.push(format!("{name} has not agreed to deliver traffic for {dest}; run `{fix}` as root there"));
     }
     Ok(warnings)
 }
 
-/// Returns the destination of a route of which `target` would deliver nothing, unless a policy decides that.
-fn refused_network(
+fn dest_of(route: &Route) -> Option<IpNet> {
+    route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))
+}
+
+fn refused_route(
     view: &View<'_>,
     Service { body, .. }: &Service,
     target: PeerId,
     consent: &Consent,
-) -> Result<Option<IpNet>, StoreError> {
-    let follows_cluster = !consent.obeys_only_root && view.cluster_policy()?.is_some();
-    if follows_cluster || published_policy(view, target)?.is_some() {
-        return Ok(None);
-    }
-
+) -> Result<Option<RefusedRoute>, StoreError> {
+    let own_policy = published_policy(view, target)?;
+    let cluster_policy = view.cluster_policy()?;
+    let has_policy = own_policy.is_some() || cluster_policy.is_some() && !consent.obeys_only_root;
     let relayed = relayed_networks(view, target, consent)?;
-    let is_refused = |dest: &IpNet| {
-        !consent.covers_part_of(body.source_peer_id, *dest) && !relayed.iter().any(|offer| overlap(*offer, *dest))
-    };
-    let dest_of =
-        |route: &Route| route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()));
-    Ok(body.routes.iter().filter_map(dest_of).find(is_refused))
+
+    for dest in body.routes.iter().filter_map(dest_of) {
+        let wanted = Allowance::of_route(body.source_peer_id, dest, Ports::ANY);
+        let is_refused_by =
+            |policy: &Option<Policy>| policy.as_ref().is_some_and(|policy| !wanted.is_partly_in(policy));
+        let is_agreed =
+            || consent.covers_part_of(body.source_peer_id, dest) || relayed.iter().any(|offer| overlap(*offer, dest));
+
+        let fix = if is_refused_by(&own_policy) {
+            adding(ALLOW, &rules_for(view, &[wanted])?)
+        } else if is_refused_by(&cluster_policy) {
+            adding(&format!("{ALLOW} --cluster-wide"), &rules_for(view, &[wanted])?)
+        } else if !has_policy && !is_agreed() {
+            // A first policy replaces the default, so it begins with what the host delivers today.
+            creating(&rules_for(view, &[delivered_today(view, target, consent)?, vec![wanted]].concat())?)
+        } else {
+            continue;
+        };
+        return Ok(Some(RefusedRoute { dest, fix }));
+    }
+    Ok(None)
 }
 
 /// Returns the networks of other sites, to which `host` passes traffic on.
@@ -54,47 +130,133 @@ fn relayed_networks(view: &View<'_>, host: PeerId, consent: &Consent) -> Result<
     Ok(offers)
 }
 
-/// Returns a warning if this host's first policy leaves out networks to which it has delivered so far.
-pub fn first_policy_warning(view: &View<'_>, own: PeerId, policy: &Policy) -> Result<Option<String>, StoreError> {
-    let consent = Consent::of(own, &site_record(view, own)?);
-    let mut lost = consent.with_inherited(own, &view.capturing_services()?, &view.inherited(own)?).networks();
-    let allowing_rules = || policy.rules.iter().filter(|rule| rule.allows);
-    lost.retain(|network| {
-        !allowing_rules().any(|rule| rule.to.is_empty() || rule.to.iter().any(|to| overlap(*to, *network)))
-    });
+/// Returns what a host without a policy offers, and what else it delivers of the routes that lead to it.
+fn delivered_today(view: &View<'_>, host: PeerId, consent: &Consent) -> Result<Vec<Allowance>, StoreError> {
+    let mut delivered = Vec::from_iter(consent.offers().iter().copied().map(Allowance::for_all));
+    let relayed = relayed_networks(view, host, consent)?;
 
-    let warning = "a policy replaces this host's offers and earlier routes as the list of what it delivers";
-    Ok((!lost.is_empty()).then(|| format!("{warning}; to keep them, run `{}`", allowing(lost.into_iter()))))
+    for Service { body, .. } in view.capturing_services()?.iter() {
+        let from = body.source_peer_id;
+        for route in body.routes.iter().filter(|_| body.targets().any(|target| target == host)) {
+            let dests = dest_of(route).map_or(Family::BOTH.map(Family::everything).to_vec(), |dest| vec![dest]);
+            for dest in dests {
+                let ports = route.ports.clone();
+                let is_offered =
+                    consent.offers().iter().any(|offer| !is_default_route(*offer) && offer.contains(&dest));
+                if !is_offered && consent.covers_all_of(from, dest) {
+                    delivered.push(Allowance { from: Some(from), to: Some(dest), ports });
+                } else if consent.covers_public_part_of(dest) {
+                    delivered.push(Allowance { from: Some(from), to: None, ports });
+                }
+
+                // A rule that names a restricted member would newly let it through to another site.
+                for offer in
+                    relayed.iter().filter(|offer| overlap(**offer, dest) && !is_offered && !from.is_restricted())
+                {
+                    let part = if offer.contains(&dest) { dest } else { *offer };
+                    delivered.push(Allowance::of_route(from, part, route.ports.clone()));
+                }
+            }
+        }
+    }
+    Ok(delivered)
 }
 
-fn allowing(networks: impl Iterator<Item = IpNet>) -> String {
-    format!("arctic policy allow --to {}", Vec::from_iter(networks.map(|network| network.to_string())).join(","))
+/// Returns a warning if this host's first policy leaves out traffic that it has delivered so far.
+pub fn first_policy_warning(view: &View<'_>, own: PeerId, policy: &Policy) -> Result<Option<String>, StoreError> {
+    let consent = Consent::of(own, &site_record(view, own)?);
+    let consent = consent.with_inherited(own, &view.capturing_services()?, &view.inherited(own)?);
+    let mut lost = delivered_today(view, own, &consent)?;
+    lost.retain(|allowance| !allowance.is_partly_in(policy));
+    if lost.is_empty() {
+        return Ok(None);
+    }
+
+    let warning = "a policy replaces this host's offers and earlier routes as the list of what it delivers";
+    Ok(Some(format!("{warning}; to keep them, run `{}`", adding(ALLOW, &rules_for(view, &lost)?))))
+}
+
+/// Returns the clauses of one rule for each sender and list of ports.
+fn rules_for(view: &View<'_>, allowances: &[Allowance]) -> Result<Vec<Vec<Clause>>, StoreError> {
+    let mut rules = vec![];
+    for Allowance { from, ports, .. } in allowances {
+        let alike = allowances.iter().filter(|other| other.from == *from && other.ports == *ports);
+        let networks = BTreeSet::from_iter(alike.map(|allowance| allowance.to));
+        let words = Vec::from_iter(networks.iter().map(|to| to.map_or("internet".to_owned(), |to| to.to_string())));
+
+        let mut rule = vec![];
+        if let Some(peer) = from {
+            rule.push(Clause { keyword: "from", value: word_for(view, *peer)? });
+        }
+        rule.push(Clause { keyword: "to", value: words.join(",") });
+        rule.extend((!ports.is_any()).then(|| Clause { keyword: "ports", value: ports.to_string() }));
+        if !rules.contains(&rule) {
+            rules.push(rule);
+        }
+    }
+    Ok(rules)
+}
+
+/// Returns a word that means a peer on every host, and needs no quotes. That is its own name if possible, or else its id.
+fn word_for(view: &View<'_>, peer: PeerId) -> Result<String, StoreError> {
+    let peers = view.trusted_peers()?;
+    let names = || peers.iter().filter_map(|row| Some((row.peer_id, &row.body.as_ref()?.name)));
+    let is_usable = |name: &&String| {
+        let is_word = name.starts_with(char::is_alphabetic)
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        is_word && !same_name(name, "any") && names().filter(|(_, other)| same_name(name, other)).count() == 1
+    };
+    let own = names().find(|(id, _)| *id == peer).map(|(_, name)| name);
+    Ok(own.filter(is_usable).cloned().unwrap_or_else(|| peer.to_string()))
+}
+
+/// Returns the command line that adds rules to a policy. `command` is `policy allow` with its flags.
+fn adding(command: &str, rules: &[Vec<Clause>]) -> String {
+    let add = |rule: &Vec<Clause>| {
+        let flags = String::from_iter(rule.iter().map(|Clause { keyword, value }| format!(" --{keyword} {value}")));
+        format!("{command}{flags}")
+    };
+    Vec::from_iter(rules.iter().map(add)).join(" && ")
+}
+
+/// Returns the command that creates a policy. It sets all rules at once, because each alone would reset the others' connections.
+fn creating(rules: &[Vec<Clause>]) -> String {
+    if rules.len() == 1 {
+        return adding(ALLOW, rules);
+    }
+    let line = |rule: &Vec<Clause>| {
+        let clauses = String::from_iter(rule.iter().map(|Clause { keyword, value }| format!(" {keyword} {value}")));
+        format!(" 'allow{clauses}'")
+    };
+    format!(r"printf '%s\n'{} | arctic policy set -", String::from_iter(rules.iter().map(line)))
 }
 
 impl Sites {
     /// Names the routes to this host that carry nothing, because it has not agreed to them.
     pub(super) fn refused_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
         self.store.read(|view| {
-            let consent = view.delivery_limits(own, None)?.consent;
+            let limits = view.delivery_limits(own, None)?;
+            let has_policy = limits.has_widening_policy(view.policy(own)?.as_ref());
             // Otherwise the service itself has the condition `NOT_AGREED`.
             let is_incoming = |Service { body, .. }: &&Service| {
                 !body.automatic
                     && body.targets().any(|target| target == own)
-                    && consent.covers_anything_of(body.source_peer_id)
+                    && (has_policy || limits.consent.covers_anything_of(body.source_peer_id))
             };
 
+            let inline = view.inline_table(own, &[])?;
+
             let mut findings = vec![];
-            for service in view.capturing_services()?.iter().filter(is_incoming) {
-                let Some(refused) = refused_network(view, service, own, &consent)? else { continue };
-                let cause = format!(
-                    "service {} routes {refused} to this host, which has not agreed to deliver there",
-                    service.body.name
-                );
-                findings.push(Finding::new(
-                    "route.refused",
-                    cause,
-                    allowing([refused].into_iter().chain(consent.networks())),
-                ));
+            for whole in view.capturing_services()?.iter().filter(is_incoming) {
+                // No policy applies to inline traffic.
+                let mut service = whole.clone();
+                service.body.routes.retain(|route| !is_between_servers(&inline, own, &whole.body, route));
+                let Some(RefusedRoute { dest, fix }) = refused_route(view, &service, own, &limits.consent)? else {
+                    continue;
+                };
+                let name = &service.body.name;
+                let cause = format!("service {name} routes {dest} to this host, which has not agreed to deliver there");
+                findings.push(Finding::new("route.refused", cause, fix));
             }
             Ok(findings)
         })
