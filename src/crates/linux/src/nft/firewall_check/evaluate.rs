@@ -218,7 +218,7 @@ impl<'a> Evaluation<'a> {
             let bytes = |kind| value(data, kind).unwrap_or_default();
             let is_load = attribute(data, 1).is_some();
             let mut condition = Holds::Yes;
-            self.reached = self.reached.or(packet_rules::kind_of(expression));
+            self.reached = self.reached.or(packet_rules::kind_of(expression, self.rules, self.chain));
             match name.as_str() {
                 "meta" if is_load => registers.write(number(1), self.meta(number(2))),
                 "ct" if is_load => registers.write(number(1), self.conntrack(number(2))),

@@ -1,10 +1,13 @@
 //! The chains and sets of all active nftables tables except Arctic's own.
 
-use super::Dump;
+use super::{
+    Dump,
+    packet_rules::{OBJECT_LIMIT, limits_bytes},
+};
 use crate::{
     netlink::{Message, Writer, attribute, attributes, text},
     nft::{
-        FAMILY_ALL, GETCHAIN, GETRULE, GETSET, GETSETELEM, GETTABLE,
+        FAMILY_ALL, GETCHAIN, GETOBJ, GETRULE, GETSET, GETSETELEM, GETTABLE,
         content::{be32, field, is_own_table, number},
     },
 };
@@ -69,6 +72,8 @@ pub(super) struct Element {
 
 pub(super) struct Set {
     pub key_bytes: usize,
+    /// The type of the objects to which a map leads, or 0.
+    pub object_type: u32,
     flags: u32,
     /// The number of elements that the set was declared with, or 0. nft declares it for every anonymous set.
     size: u32,
@@ -92,6 +97,7 @@ pub(super) struct ForeignRules<'a> {
     bases: BTreeMap<Id, Base>,
     rules: BTreeMap<Id, Vec<Rule>>,
     sets: BTreeMap<Id, Set>,
+    limits_of_bytes: OnceCell<Vec<Id>>,
 }
 
 /// Returns the base chains of the given types in the active tables of other programs.
@@ -115,7 +121,8 @@ impl<'a> ForeignRules<'a> {
     pub(crate) fn read(dump: Dump<'a>) -> Result<Self, KernelError> {
         let list = |kind| dump(kind, FAMILY_ALL, &[]);
         let bases = read_bases(dump, &["filter"])?;
-        let mut found = Self { dump, bases, rules: BTreeMap::new(), sets: BTreeMap::new() };
+        let mut found =
+            Self { dump, bases, rules: BTreeMap::new(), sets: BTreeMap::new(), limits_of_bytes: OnceCell::new() };
         if found.bases.is_empty() {
             return Ok(found);
         }
@@ -133,7 +140,10 @@ impl<'a> ForeignRules<'a> {
             // Leave out a set with an oversized key, because each lookup allocates one. A lookup in that set then has an unknown
             // result.
             if key_bytes <= KEY_MAX_BYTES {
-                found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, size, elements: OnceCell::new() });
+                found.sets.insert(
+                    Id::of(&set, 2),
+                    Set { key_bytes, object_type: number(&set, 15), flags, size, elements: OnceCell::new() },
+                );
             }
         }
         Ok(found)
@@ -150,6 +160,16 @@ impl<'a> ForeignRules<'a> {
 
     pub(crate) fn set(&self, id: &Id) -> Option<&Set> {
         self.sets.get(id)
+    }
+
+    /// Returns the named limits that count bytes. A kernel without named objects refuses to list any.
+    pub(crate) fn limits_of_bytes(&self) -> &[Id] {
+        self.limits_of_bytes.get_or_init(|| {
+            let objects = (self.dump)(GETOBJ, FAMILY_ALL, &[]).unwrap_or_default();
+            let is_one =
+                |object: &&Message| number(object, 3) == OBJECT_LIMIT && field(object, 4).is_some_and(limits_bytes);
+            objects.iter().filter(is_one).map(|object| Id::of(object, 2)).collect()
+        })
     }
 
     /// Returns an nftables set's elements. Returns `None` if they cannot be read, if rules add elements at run time, or
