@@ -185,15 +185,16 @@ impl Sites {
         let (mut status, mut revision) = (self.inline_status.subscribe(), self.store.revision());
         let mut license = self.local.entitlement_watch();
         loop {
-            if let Err(e) = self.inline_report() {
-                tracing::debug!("cannot read the state of the inline servers: {e}");
-            }
+            let report = self.inline_report();
+            let report = report.inspect_err(|e| tracing::debug!("cannot read the state of the inline servers: {e}"));
+            let is_starting = report.is_ok_and(|report| !report.is_settled());
 
             tokio::select! {
                 biased;
                 Ok(()) = status.changed() => {}
                 Ok(()) = license.changed() => {}
                 Ok(()) = revision.changed() => sleep(super::COALESCE).await,
+                () = sleep(report::STARTING_MAX / 4), if is_starting => {}
                 else => std::future::pending().await,
             }
         }

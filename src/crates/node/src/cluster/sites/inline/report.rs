@@ -14,7 +14,11 @@ use arctic_core::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
+
+/// A cause that should pass in a moment counts as a failure after this time.
+pub(super) const STARTING_MAX: Duration = Duration::from_secs(60);
 
 /// Whether some traffic with another inline server is carried, since when, and otherwise why not.
 #[derive(Debug, Clone)]
@@ -64,6 +68,8 @@ pub struct InlineReport {
     pub(super) unproven: Vec<Finding>,
     pub(super) addresses: BTreeMap<(PeerId, IpAddr), InlineTraffic>,
     pub(super) peers: BTreeMap<PeerId, InlineTraffic>,
+    /// Since when each address has had a transient cause.
+    pub(super) starting_since: BTreeMap<(PeerId, IpAddr), UnixTime>,
 }
 
 impl InlineReport {
@@ -80,10 +86,19 @@ impl InlineReport {
     pub(super) fn add_peer(
         &mut self,
         peer: PeerId,
-        causes: Vec<(IpAddr, Option<Cause>)>,
+        mut causes: Vec<(IpAddr, Option<Cause>)>,
         earlier: &Self,
         now: UnixTime,
     ) {
+        for (address, cause) in &mut causes {
+            let Some(cause) = cause.as_mut().filter(|cause| cause.weight == Weight::Transient) else { continue };
+            let since = earlier.starting_since.get(&(peer, *address)).copied().unwrap_or(now);
+            self.starting_since.insert((peer, *address), since);
+            if now >= since.plus(STARTING_MAX) {
+                cause.weight = Weight::Minor;
+            }
+        }
+
         let deciding =
             causes.iter().map(|(_, cause)| cause).min_by_key(|cause| cause.as_ref().map(|cause| cause.weight));
         let of_peer = deciding.cloned().unwrap_or_else(|| {
@@ -230,6 +245,23 @@ mod tests {
 
         assert!(matches!(failed.changes_since(&starting)[..], [NewEvent::InlineInClear(_)]));
         assert!(following(&failed, 3, &[Some(Weight::Minor)]).changes_since(&failed).is_empty());
+    }
+
+    // accepts: 128-1
+    #[test]
+    fn a_start_that_takes_a_minute_has_failed() {
+        let mut report = InlineReport::default();
+        let steps = [
+            (1, InlineState::Starting),
+            (60, InlineState::Starting),
+            (61, InlineState::Failed),
+            (62, InlineState::Failed),
+        ];
+        for (second, state) in steps {
+            report = following(&report, second, &[Some(Weight::Transient)]);
+            assert_eq!(report.of_peer(peer()).unwrap().state(), state);
+            assert_eq!(report.findings().len(), usize::from(state == InlineState::Failed));
+        }
     }
 
     // accepts: 127-2
