@@ -2,6 +2,7 @@
 
 use crate::leaks::{nft, pass};
 use anyhow::{Context, Result, ensure};
+use netns_tests::bulk;
 use netns_tests::deadline::{DEADLINE, eventually, poll, wait};
 use netns_tests::duplex::{Duplex, Ending, connect};
 use netns_tests::lab::{Host, Lab};
@@ -13,7 +14,8 @@ use socket2::{SockRef, TcpKeepalive};
 use std::io::{ErrorKind, Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 const LONDON: usize = 0;
 const TOKYO: usize = 1;
@@ -74,14 +76,11 @@ fn stalled(servers: &Servers) -> [TcpStream; 2] {
     ends
 }
 
-/// Looks at the pins of bursts. Those that only choose between the wire and the session expire minutes after their connection.
 fn wait_until_nothing_is_pinned(servers: &Servers) {
     for side in [LONDON, TOKYO] {
         wait("no connection has a pin", DEADLINE, || {
-            let sets = servers
-                .host(side)
-                .sh("for set in busy4 busy6 held4 held6; do nft list set inet arctic_inline $set || exit; done")?;
-            ensure!(!sets.contains(&format!(". {PORT}")), "{sets}");
+            let table = servers.host(side).sh("nft list table inet arctic_inline")?;
+            ensure!(!table.contains(&format!(". {PORT}")), "{table}");
             Ok(())
         });
     }
@@ -339,4 +338,61 @@ fn a_stop_resets_both_ends_of_a_connection_whose_receiver_takes_nothing() {
 
     ends.iter().for_each(assert_reads_until_reset);
     assert!(std::fs::read_to_string(log).unwrap().contains(&ends[0].local_addr().unwrap().to_string()));
+}
+
+// accepts: 126-4
+#[test]
+fn a_restart_during_an_outage_resets_both_ends_once_the_path_works() {
+    require!(PRODUCT);
+    let mut servers = pair("outage");
+    let [client, server] = stalled(&servers);
+    nft(
+        servers.host(TOKYO),
+        "table inet outage { chain in { type filter hook input priority 0; iifname != lo drop; }; }",
+    );
+    assert!(servers.take_agent(LONDON).stop().unwrap().success());
+    assert_reads_until_reset(&client);
+
+    nft(servers.host(TOKYO), "delete table inet outage");
+    servers.start_agent(LONDON).unwrap();
+    assert_reads_until_reset(&server);
+    wait_until_nothing_is_pinned(&servers);
+}
+
+// accepts: 126-7
+#[test]
+fn a_running_transfer_loses_its_early_acks_when_its_receiver_turns_them_off() {
+    require!(PRODUCT);
+    let servers = pair("turned-off");
+    let duplex = transfer(&servers, open(&servers), false);
+    servers.operators[TOKYO].ok(&["sites", "update", "--no-short-cut"]).unwrap();
+    wait_until_nothing_is_pinned(&servers);
+    assert_eq!(duplex.finish(), COMPLETE);
+}
+
+// accepts: 127-5
+#[test]
+#[allow(clippy::disallowed_methods)] // The limit is a rate in real time.
+fn a_servers_limit_holds_for_its_routes_and_its_other_traffic_together() {
+    const BYTES_EACH: u64 = 1_500_000;
+    const BYTES_PER_SECOND: f64 = 500_000.0;
+    require!(PRODUCT);
+    let servers = pair("limited");
+    let (london, port) = (&servers.operators[LONDON], format!("tcp/{PORT}"));
+    london.ok(&["sites", "update", "--bandwidth-limit", "4Mbit"]).unwrap();
+    london
+        .ok(&["services", "create", "--name", "slow", "--target-peer", "tokyo", "--bandwidth-limit", "3Mbit"])
+        .unwrap();
+    london.ok(&["routes", "add", &format!("{SERVER}/32"), "--service", "slow", "--ports", &port, "--wait"]).unwrap();
+    servers.wait_until_routed().unwrap();
+
+    let sinks = [PORT, PORT + 1].map(|port| bulk::server(servers.host(TOKYO), SocketAddr::new(SERVER, port)).unwrap());
+    let (sender, began) = (servers.host(LONDON), Instant::now());
+    thread::scope(|scope| {
+        for address in sinks.each_ref().map(|sink| sink.address()) {
+            scope.spawn(move || bulk::push_exactly(sender, address, 1, BYTES_EACH).unwrap());
+        }
+    });
+    let allowed = 1.1 * BYTES_PER_SECOND * began.elapsed().as_secs_f64();
+    assert!(2.0 * BYTES_EACH as f64 <= allowed, "only {allowed:.0} bytes were allowed");
 }

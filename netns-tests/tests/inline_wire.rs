@@ -136,6 +136,23 @@ fn a_connection_that_the_wire_stops_outlasts_a_direct_route_and_a_reload() {
     assert_echoes(&stream);
 }
 
+// accepts: 127-2
+#[test]
+fn a_connection_that_the_wire_stops_outlasts_a_reload_and_a_later_direct_route() {
+    require!(PRODUCT);
+    let mut way = inline_pair();
+    block(&way, "th dport 7000");
+    let _echo = start_echo(&way, IPV4[1]);
+    let stream = connect(&way, IPV4[1]);
+    assert_echoes(&stream);
+    way.agent("london").reload().unwrap().process().wait(DEADLINE).unwrap().expect("the old process ends");
+
+    let to_tokyo = format!("{}/32", IPV4[1]);
+    way.shell("london").ok(&["routes", "add", &to_tokyo, "--via", "tokyo", "--direct", "--wait"]).unwrap();
+    wait_for_output(&way, "london", &["sites", "list"], "a direct route covers it");
+    assert_echoes(&stream);
+}
+
 // accepts: 127-5
 #[test]
 fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_port_on_the_wire() {

@@ -216,10 +216,14 @@ impl Kernel for LinuxKernel {
             let removed = self.run("removing the nftables tables", move |s| {
                 lock(&liveness).follow(None);
                 tun::remove_parked(&s.route);
-                s.tables.remove(&s.netfilter).and(wire::remove_all())
+                s.tables.remove(&s.netfilter)
             });
             removed.await.and(unlocked.map(drop))
         })
+    }
+
+    fn remove_inline(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("removing the inline rules and filters", |_| wire::remove_all())
     }
 
     fn set_routing_lock<'a>(&'a self, wanted: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {

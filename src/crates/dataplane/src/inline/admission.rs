@@ -208,11 +208,16 @@ impl Running {
     /// Handles the probes that have arrived, and returns whether those were all.
     fn read_probes(self: &Arc<Self>, out: &mut Output<'_>) -> bool {
         let _turn = lock(&self.probe_reader);
-        let probes = std::iter::from_fn(|| self.wire.take_probe()).take(PROBES_BATCH);
-        probes.map(|probe| self.handle_probe(out, &probe)).count() < PROBES_BATCH
+        // NAT would let a second withdrawal through untranslated, so all waiting probes are read before the first one is sent.
+        let probes = Vec::from_iter(std::iter::from_fn(|| self.wire.take_probe()).take(PROBES_BATCH));
+        let mut withdrawn = BTreeSet::new();
+        for probe in &probes {
+            self.handle_probe(out, probe, &mut withdrawn);
+        }
+        probes.len() < PROBES_BATCH
     }
 
-    fn handle_probe(self: &Arc<Self>, out: &mut Output<'_>, probe: &[u8]) {
+    fn handle_probe(self: &Arc<Self>, out: &mut Output<'_>, probe: &[u8], withdrawn: &mut BTreeSet<Flow>) {
         let Ok(header) = Header::parse(probe) else { return };
         let Some((_, offered)) = lock(&self.packets).route_leaving(header.dest, header.source) else { return };
         let Some(remote) = self.touch(header.source).filter(|remote| remote.is_admitted) else { return };
@@ -222,6 +227,7 @@ impl Running {
             // NAT resets a segment that it finds invalid, so a withdrawal after a crash would come too late.
             if let Subject::Own(flow, Kind::Opening(_)) = subject
                 && (remote.is_behind_nat || offered != header.dest)
+                && withdrawn.insert(flow)
             {
                 gate.withdraw_probe(now, flow);
             }

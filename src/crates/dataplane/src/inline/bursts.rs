@@ -4,7 +4,6 @@
 use super::{
     Running,
     connections::{Followed, Produced, Route, State},
-    flows::Placed,
     streams::{READY_FOR, Ready, write_start},
 };
 use crate::{
@@ -66,7 +65,8 @@ pub(super) struct Incoming {
 /// The stream of the local end's burst.
 struct Outgoing {
     stream: KcpStream,
-    quota: Option<SendQuota>,
+    /// Its shares of the bandwidth limits of its service and of this server.
+    quotas: Vec<SendQuota>,
 }
 
 enum Link {
@@ -89,6 +89,8 @@ struct Task {
     renewed_at: Mono,
     /// Whether the kernel has been seen to have the record that `pin` stands for, or to lack it.
     is_confirmed: bool,
+    /// Whether the record stays for the next process, which must tell the peer of the loss.
+    leaves_record: bool,
     timer: std::pin::Pin<Box<Sleep>>,
 }
 
@@ -96,8 +98,8 @@ struct Task {
 struct Placement {
     service: ServiceId,
     has_local_client: bool,
-    /// The service whose bandwidth limit applies to the leaving bytes.
-    limited_by: Placed,
+    /// Whether the service has a bandwidth limit of its own for the leaving bytes, and not this server's.
+    has_own_limit: bool,
 }
 
 impl Running {
@@ -123,6 +125,7 @@ impl Running {
             pinned_at: now,
             renewed_at: now,
             is_confirmed: true,
+            leaves_record: false,
             timer: Box::pin(sleep(CHECK_INTERVAL)),
         };
         let working = poll_fn(move |cx| task.poll(cx)).with_cancellation_token_owned(self.ended.clone());
@@ -187,23 +190,23 @@ impl Running {
     fn place(&self, route: &Route) -> Option<Placement> {
         let packets = lock(&self.packets);
         let placed = packets.placement(route)?;
-        let limited_by = packets.limit_of_leaving(self.source.local, route.peer, placed).unwrap_or(placed);
-        Some(Placement { service: placed.service, has_local_client: placed.to_target, limited_by })
+        let has_own_limit = packets.outgoing(route.peer) != Some(placed.service);
+        Some(Placement { service: placed.service, has_local_client: placed.to_target, has_own_limit })
     }
 
     fn open_burst(&self, route: &Route) -> Option<Outgoing> {
         let Ready { mut stream, ticket, .. } = self.streams.take(&self.source, route.peer)?;
-        let quota = self.place(route).map(|placement| self.configure(&stream, route, &placement, ticket));
+        let quotas = self.place(route).map(|placement| self.configure(&stream, route, &placement, ticket));
 
         let mut ends = vec![];
         put_ends(&mut ends, route.offered_ends());
         write_start(&mut stream, &ends)?;
-        Some(Outgoing { stream, quota })
+        Some(Outgoing { stream, quotas: quotas.unwrap_or_default() })
     }
 
-    /// Gives a stream the class and the transport of its connection, and returns its share of the bandwidth limit.
-    fn configure(&self, stream: &KcpStream, route: &Route, placement: &Placement, ticket: u64) -> SendQuota {
-        let Placement { service, has_local_client, limited_by } = *placement;
+    /// Gives a stream the class and the transport of its connection, and returns its shares of the bandwidth limits.
+    fn configure(&self, stream: &KcpStream, route: &Route, placement: &Placement, ticket: u64) -> Vec<SendQuota> {
+        let Placement { service, has_local_client, has_own_limit } = *placement;
         let ends = route.offered_ends();
         let (client, server) = if has_local_client { (ends.local, ends.remote) } else { (ends.remote, ends.local) };
 
@@ -218,13 +221,20 @@ impl Running {
             stream.set_ticket(ticket);
         }
 
-        let limiters = self.source.shaper.limiters(limited_by.service);
-        if limited_by.to_target { limiters.quota_to_target() } else { limiters.quota_to_source() }
+        let of_service = has_own_limit.then(|| {
+            let limiters = self.source.shaper.limiters(service);
+            if has_local_client { limiters.quota_to_target() } else { limiters.quota_to_source() }
+        });
+        of_service.into_iter().chain([self.source.shaper.limiters_of_server().quota_to_target()]).collect()
     }
 }
 
-fn poll_quota(quota: &mut Option<SendQuota>, cx: &mut Context<'_>) -> Poll<usize> {
-    quota.as_mut().map_or(Poll::Ready(usize::MAX), |quota| quota.poll_quota(cx))
+fn poll_quotas(quotas: &mut [SendQuota], cx: &mut Context<'_>) -> Poll<usize> {
+    let mut allowed = usize::MAX;
+    for quota in quotas {
+        allowed = allowed.min(ready!(quota.poll_quota(cx)));
+    }
+    Poll::Ready(allowed)
 }
 
 /// Reads at most `wanted` bytes. The other agent never ends a stream of a burst cleanly, but drops it.
@@ -244,9 +254,9 @@ impl Outgoing {
         }
 
         while let Some(unwritten) = connection.unwritten() {
-            let allowed = ready!(poll_quota(&mut self.quota, cx)).min(unwritten.len());
+            let allowed = ready!(poll_quotas(&mut self.quotas, cx)).min(unwritten.len());
             let written = ready!(self.stream.poll_send(cx, &unwritten[..allowed]))?;
-            self.quota.iter_mut().for_each(|quota| quota.consume(written));
+            self.quotas.iter_mut().for_each(|quota| quota.consume(written));
             connection.handle_written(written);
         }
         Poll::Pending
@@ -256,7 +266,7 @@ impl Outgoing {
 impl Incoming {
     /// Reads once. Is ready if that has brought anything.
     fn poll_read(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
-        let allowed = ready!(poll_quota(&mut self.quota, cx));
+        let allowed = ready!(poll_quotas(self.quota.as_mut_slice(), cx));
         let buffer = connection.stream_buffer().ok_or(io::ErrorKind::NotConnected)?;
         let bytes = ready!(poll_read(&self.stream, cx, allowed.min(buffer.capacity() - buffer.len()), buffer))?;
         self.quota.iter_mut().for_each(|quota| quota.consume(bytes));
@@ -342,6 +352,10 @@ impl Task {
             let (local, remote) = (self.followed.route.ends.local, self.followed.route.ends.remote);
             tracing::warn!(%local, %remote, "resetting both ends of a connection with undelivered data, because {loss}");
         }
+        if connection.take_untold_loss() && lock(&self.running.connections.policy).ending.is_some() {
+            lock(&self.running.lost).insert(self.followed.route.ends);
+            self.leaves_record = true;
+        }
         connection.wants_stream() && (was_read || !wanted_more)
     }
 
@@ -426,7 +440,7 @@ impl Task {
 
     /// Gives the kernel the connection's pin when it has changed or needs a renewal, and reads back whether it is recorded.
     fn keep_pin(&mut self, now: Mono, connection: &mut Connection) {
-        let pin = connection.pin();
+        let pin = if self.leaves_record { Pin::Held } else { connection.pin() };
         let interval = if self.is_confirmed { RENEW_INTERVAL } else { CHECK_INTERVAL };
         if pin != self.pin {
             self.is_confirmed &= pin != Pin::Held && self.pin != Pin::Held;

@@ -76,11 +76,11 @@ impl Running {
     }
 
     /// Does what is due once a second.
-    fn keep_house(&self, plan: Option<&WirePlan>) {
+    fn keep_house(self: &Arc<Self>, plan: Option<&WirePlan>) {
         let now = self.sessions().now();
         self.connections.expire(now);
         self.streams.expire(now);
-        lock(&self.admission).gate.expire(now);
+        self.with_output(|out| self.with_gate(out, |gate| gate.expire(now)));
         self.free_stale_pins();
         self.handle_second();
 
@@ -125,7 +125,7 @@ impl Running {
     ) -> bool {
         let sessions = self.sessions();
         let busy = Vec::from_iter(self.connections.busy().iter().map(|followed| followed.route));
-        let lost = std::mem::take(&mut *lock(&self.lost));
+        let lost = lock(&self.lost).clone();
         let active = std::mem::take(&mut lock(&self.admission).active);
         let facts = Facts {
             now: sessions.now(),
@@ -158,7 +158,7 @@ impl Running {
         plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));
         plan.secret = self.secret;
         plan.has_predecessor = sessions.has_predecessor();
-        *lock(&self.lost) = self.reset_lost(lost);
+        self.reset_lost(lost);
 
         let plan = Some(plan);
         plans.send_if_modified(|known| std::mem::replace(known, plan) != *known);

@@ -72,7 +72,7 @@ struct Running {
     streams: streams::Streams,
     /// What the segments that set a pin prove themselves with.
     secret: [u8; 8],
-    /// The connections whose held bytes an earlier process has lost, until their peer is known.
+    /// The connections whose held bytes are lost, while nothing resets them. Their peer is unknown, or is left to the next process.
     lost: Mutex<BTreeSet<TcpEnds>>,
     began_at: Mono,
     /// Ends the tasks of the connections.
@@ -230,8 +230,14 @@ impl Inline {
 
         let phase = lifecycle.phase();
         if phase.is_retired() && !phase.is_stopping() {
+            // The next process finds its connections by their pins, and would let an idle one take the wire untested.
+            running.with_output(|out| running.with_gate(out, |gate| gate.keep_connections(|_| true)));
             running.wire.park();
             lifecycle.spawn_flow(running.outlast_reload());
+        } else if phase.is_stopping() && !lock(&running.lost).is_empty() {
+            tracing::warn!(
+                "keeping the inline table, so that the next start can reset the connections that have lost data"
+            );
         } else {
             running.remove().await;
         }
@@ -243,23 +249,27 @@ impl Running {
         &self.source.sessions
     }
 
-    /// Begins to reset the connections whose peer is known, and returns the others.
-    fn reset_lost(self: &Arc<Self>, mut lost: BTreeSet<TcpEnds>) -> BTreeSet<TcpEnds> {
-        lost.retain(|&ends| {
+    /// Begins to reset those of the lost connections whose peer is known. An agent that is ending leaves that to the next one.
+    fn reset_lost(self: &Arc<Self>, lost: BTreeSet<TcpEnds>) {
+        if lock(&self.connections.policy).ending.is_some() {
+            return;
+        }
+        for ends in lost {
             let routed = lock(&self.packets).route_leaving(ends.local.ip(), ends.remote.ip());
             let now = self.sessions().now();
             // If the peer or its address has gone, only the local end can be reset.
             let is_overdue = now.saturating_since(self.began_at) >= PEER_KNOWN_WITHIN;
             let routed = routed.or(is_overdue.then_some((self.source.local, ends.local.ip())));
-            let Some((peer, offered)) = routed.filter(|_| self.status.borrow().faults.is_some()) else { return true };
+            let Some((peer, offered)) = routed.filter(|_| self.status.borrow().faults.is_some()) else { continue };
 
-            let Some(followed) = self.connections.add(now, Route { peer, ends, offered }, Connection::lost(now)) else { return true };
+            let Some(followed) = self.connections.add(now, Route { peer, ends, offered }, Connection::lost(now)) else {
+                continue;
+            };
             let TcpEnds { local, remote } = ends;
             tracing::warn!(%local, %remote, "resetting both ends of a connection whose undelivered data an earlier agent has lost");
             self.wake(&followed, &mut lock(&followed.state));
-            false
-        });
-        lost
+            lock(&self.lost).remove(&ends);
+        }
     }
 
     async fn keep_applied(&self, mut planned: watch::Receiver<Option<WirePlan>>) {

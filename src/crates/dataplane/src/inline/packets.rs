@@ -9,12 +9,12 @@ use crate::{
     output::{Output, with_output},
     proxy::Source,
     session::{Batch, Treatment},
-    shaper::FlowId,
+    shaper::{FlowId, RateLimiter},
     stats::Refusal,
     tunnel::treatment_of,
 };
 use arctic_core::{
-    model::{CollectMap, PeerId, TrafficClass, lock},
+    model::{CollectMap, PeerId, ServiceId, TrafficClass, lock},
     routing::{Forwarding, InlineHost},
     wire::{
         inline::{CAPTURE_PROBE, Echo, Flow, Notice, Report, Tag, Verdict},
@@ -183,18 +183,26 @@ impl Packets {
         self.forwarding.inline.peers.get(&peer).is_some_and(|peer| peer.is_direct(flow))
     }
 
-    /// Returns the service whose bandwidth limit applies to what leaves for a peer. That is the stricter of the flow's own and
-    /// this server's, which holds whoever has connected.
-    pub(super) fn limit_of_leaving(&self, local: PeerId, peer: PeerId, placed: Placed) -> Option<Placed> {
-        let of_server = Placed { service: self.forwarding.inline.peers.get(&peer)?.outgoing, to_target: true };
-        let with_limit = |placed| Some((self.limit_of(local, placed)?, placed));
-        [placed, of_server].into_iter().filter_map(with_limit).min_by_key(|(limit, _)| *limit).map(|(_, placed)| placed)
+    /// Returns the service that carries this server's own flows to a peer. It has the limit of the whole server.
+    pub(super) fn outgoing(&self, peer: PeerId) -> Option<ServiceId> {
+        self.forwarding.inline.peers.get(&peer).map(|peer| peer.outgoing)
     }
 
-    /// Only the source peer of a service shapes its packets.
-    fn limit_of(&self, local: PeerId, placed: Placed) -> Option<u64> {
-        let service = self.forwarding.services.get(&placed.service).filter(|service| service.source == local)?;
-        Some(service.limit_mbps.into()).filter(|limit| *limit > 0)
+    /// Returns the limiters that a packet must pass: that of its service, and that of this server if it leaves.
+    fn limiters_of(&self, source: &Source, packet: &Packet<'_>, placed: Placed) -> Vec<Arc<RateLimiter>> {
+        // Only the source peer of a service shapes its packets.
+        let is_limited = |id: &ServiceId| {
+            self.forwarding.services.get(id).is_some_and(|known| known.source == source.local && known.limit_mbps > 0)
+        };
+        let of_server = self.outgoing(packet.peer).filter(|_| packet.is_leaving);
+
+        let mut limiters = vec![];
+        if of_server != Some(placed.service) && is_limited(&placed.service) {
+            let of_service = source.shaper.limiters(placed.service);
+            limiters.push(if placed.to_target { of_service.to_target } else { of_service.to_source });
+        }
+        limiters.extend(of_server.filter(is_limited).map(|_| source.shaper.limiters_of_server().to_target));
+        limiters
     }
 
     /// Returns the address on the interface that stands for an offered one.
@@ -364,30 +372,34 @@ impl Running {
         let mut packets = lock(&self.packets);
         let placed = packets.count(&self.source, &packet.seen(way));
 
-        let limited_by = placed.and_then(|placed| match packet.is_leaving {
-            true => packets.limit_of_leaving(self.source.local, packet.peer, placed),
-            false => packets.limit_of(self.source.local, placed).and(Some(placed)),
-        });
+        let limiters = placed.map(|placed| packets.limiters_of(&self.source, &packet, placed)).unwrap_or_default();
         let Packets { forwarding, admit, .. } = &*packets;
-        match placed.zip(limited_by) {
-            Some((placed, limited_by)) => self.wait(forwarding, admit.clone(), &packet, [placed, limited_by]),
+        match placed.filter(|_| !limiters.is_empty()) {
+            Some(placed) => self.wait(forwarding, admit.clone(), &packet, placed, &limiters),
             None => self.hand_on(out, forwarding, packet, placed),
         }
         placed
     }
 
+    /// Queues a packet in one limiter, or in two one after the other.
     fn wait(
         &self,
         forwarding: &Forwarding,
         admit: mpsc::UnboundedSender<QueuedPacket>,
         packet: &Packet<'_>,
-        [placed, limited_by]: [Placed; 2],
+        placed: Placed,
+        limiters: &[Arc<RateLimiter>],
     ) {
-        let limiters = self.source.shaper.limiters(limited_by.service);
-        let limiter = if limited_by.to_target { &limiters.to_target } else { &limiters.to_source };
-        let flow = treatment_of(forwarding, placed.service, placed.to_target, packet.bytes, &packet.header).flow;
-        let queued = (packet.hold(), placed);
-        if !limiter.pass(FlowId(flow), packet.header.len, move || _ = admit.send(queued)) {
+        let flow =
+            FlowId(treatment_of(forwarding, placed.service, placed.to_target, packet.bytes, &packet.header).flow);
+        let (bytes, queued) = (packet.header.len, (packet.hold(), placed));
+        let second = limiters.get(1).cloned();
+        let release = move || match second {
+            Some(second) => _ = second.pass(flow, bytes, move || _ = admit.send(queued)),
+            None => _ = admit.send(queued),
+        };
+
+        if !limiters[0].pass(flow, bytes, release) {
             self.drop_placed(TunnelRefusal::OverLimit, packet.peer, placed);
         }
     }

@@ -46,12 +46,20 @@ impl RateLimiters {
     }
 }
 
+/// What a bandwidth limit applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Limited {
+    Service(ServiceId),
+    /// All that an inline server sends to its peers together.
+    Server,
+}
+
 /// The rate limiters of all services that have carried traffic.
 pub(crate) struct Shaper {
     local: PeerId,
     forwarding: Snapshots,
     lifecycle: Lifecycle,
-    limiters: Mutex<BTreeMap<ServiceId, RateLimiters>>,
+    limiters: Mutex<BTreeMap<Limited, RateLimiters>>,
 }
 
 impl Shaper {
@@ -61,11 +69,20 @@ impl Shaper {
 
     /// Returns the two rate limiters of a service, and creates them if necessary.
     pub(crate) fn limiters(&self, service: ServiceId) -> RateLimiters {
+        self.limiters_of(Limited::Service(service))
+    }
+
+    /// Returns the rate limiters of an inline server, of which only `to_target` is used.
+    pub(crate) fn limiters_of_server(&self) -> RateLimiters {
+        self.limiters_of(Limited::Server)
+    }
+
+    fn limiters_of(&self, limited: Limited) -> RateLimiters {
         let mut all = self.all();
-        if self.lifecycle.phase().is_retired() && !all.contains_key(&service) {
-            return self.open(service);
+        if self.lifecycle.phase().is_retired() && !all.contains_key(&limited) {
+            return self.open(limited);
         }
-        all.entry(service).or_insert_with(|| self.open(service)).clone()
+        all.entry(limited).or_insert_with(|| self.open(limited)).clone()
     }
 
     /// Drops the shaper's own references to all rate limiters during a reload, so that each limiter's task ends with
@@ -76,14 +93,17 @@ impl Shaper {
 
     /// Releases the rate limiters of removed services.
     pub(crate) fn prune(&self, forwarding: &Forwarding) {
-        self.all().retain(|id, _| forwarding.services.contains_key(id));
+        self.all().retain(|limited, _| match limited {
+            Limited::Service(id) => forwarding.services.contains_key(id),
+            Limited::Server => forwarding.inline.own.is_some(),
+        });
     }
 
-    fn open(&self, service: ServiceId) -> RateLimiters {
+    fn open(&self, limited: Limited) -> RateLimiters {
         let ended = CancellationToken::new();
         let forwarding = self.forwarding.borrow().clone();
-        let limit_mbps = limit_of(&forwarding, service);
-        let is_source = forwarding.services.get(&service).is_some_and(|s| s.source == self.local);
+        let limit_mbps = limit_of(&forwarding, limited);
+        let is_source = matches!(limited, Limited::Service(id) if forwarding.services.get(&id).is_some_and(|s| s.source == self.local));
         let backstop = if is_source { rate_limiter::WITH_HEADROOM } else { rate_limiter::EXACT };
         let [to_target, to_source] = [rate_limiter::EXACT, backstop].map(|bytes_per_mbit| {
             let limiter = RateLimiter::new(limit_mbps, bytes_per_mbit);
@@ -98,7 +118,7 @@ impl Shaper {
         // This also runs in a draining engine, so that its flows follow changes of the limit.
         self.lifecycle.spawn_flow(async move {
             let keep = |snapshot: Arc<Forwarding>| {
-                let limit = limit_of(&snapshot, service);
+                let limit = limit_of(&snapshot, limited);
                 limiters.iter().for_each(|limiter| limiter.set_limit(limit));
                 ready(())
             };
@@ -107,11 +127,20 @@ impl Shaper {
         RateLimiters { to_target, to_source, driven: Arc::new(ended.drop_guard()) }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<ServiceId, RateLimiters>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<Limited, RateLimiters>> {
         lock(&self.limiters)
     }
 }
 
-fn limit_of(forwarding: &Forwarding, service: ServiceId) -> u32 {
-    forwarding.services.get(&service).map_or(0, |s| s.limit_mbps)
+fn limit_of(forwarding: &Forwarding, limited: Limited) -> u32 {
+    match limited {
+        Limited::Service(id) => forwarding.services.get(&id).map_or(0, |s| s.limit_mbps),
+        Limited::Server => forwarding
+            .inline
+            .peers
+            .values()
+            .map(|peer| limit_of(forwarding, Limited::Service(peer.outgoing)))
+            .max()
+            .unwrap_or(0),
+    }
 }

@@ -114,6 +114,9 @@ pub trait Kernel: Send + Sync {
     /// Removes both of Arctic's nftables tables, and the routing lock. This also succeeds if they do not exist.
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
+    /// Removes the table, the filters and the devices of an inline server, with its record of the connections that have lost data.
+    fn remove_inline(&self) -> BoxFuture<'_, Result<(), KernelError>>;
+
     /// Makes Arctic's policy rules and kernel routes match `policy`. It adds what is missing, routes first, and then
     /// deletes what is surplus, rules first. An empty policy removes everything. After an error only some changes may
     /// have been applied, so the caller must retry.

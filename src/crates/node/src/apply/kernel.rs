@@ -58,7 +58,7 @@ pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(
             "cannot delete conntrack entries, so open UDP flows keep their old NAT binding until they go idle: {e}"
         );
     }
-    let tables = kernel.remove_tables().await;
+    let tables = kernel.remove_tables().await.and(kernel.remove_inline().await);
     let interfaces = remove_interfaces(kernel).await;
     let settings = kernel.set_host_settings(&BTreeSet::new()).await;
     let forwarding = kernel.set_forwarding(false, Default::default()).await.and(kernel.end_forwarding().await);

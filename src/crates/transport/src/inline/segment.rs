@@ -110,12 +110,14 @@ pub struct Segment<'a> {
     /// Whether it has anything that [`Head`] would lose and that matters: IP options, fragments, Accurate ECN, or a TCP option
     /// such as MD5, AO or MPTCP.
     pub is_unusual: bool,
+    /// The end of its first SACK block.
+    pub sacked_until: Option<Seq>,
     pub data: &'a [u8],
 }
 
 impl<'a> Segment<'a> {
     pub fn new(head: Head, data: &'a [u8]) -> Self {
-        Self { head, announced: Announced::default(), is_unusual: false, data }
+        Self { head, announced: Announced::default(), is_unusual: false, sacked_until: None, data }
     }
 
     /// Returns `None` for another protocol, and for a segment that its receiver would discard as damaged.
@@ -162,6 +164,9 @@ impl<'a> Segment<'a> {
             match (kind, options.split_off(..value_bytes)?) {
                 (OPTION_MSS, &[high, low]) => self.announced.mss = Some(u16::from_be_bytes([high, low])),
                 (OPTION_WINDOW_SCALE, &[shift]) => self.announced.window_scale = Some(shift),
+                (OPTION_SACK, &[_, _, _, _, a, b, c, d, ..]) => {
+                    self.sacked_until = Some(Seq(u32::from_be_bytes([a, b, c, d])));
+                }
                 (OPTION_SACK_PERMITTED | OPTION_SACK, _) => {}
                 (OPTION_TIMESTAMPS, &[a, b, c, d, e, f, g, h]) => {
                     let [own, echo] = [[a, b, c, d], [e, f, g, h]].map(|bytes| Seq(u32::from_be_bytes(bytes)));

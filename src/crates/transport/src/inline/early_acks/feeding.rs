@@ -151,6 +151,16 @@ impl Feeding {
             self.handle_duplicate(ack);
         }
 
+        // A frame of 64 KB draws a single ACK, so a loss may not cause enough duplicates.
+        let has_gap = segment.sacked_until.is_some_and(|end| end.is_after(ack));
+        let is_current = !view.local.ack.is_after(ack) && self.fed.is_after(ack);
+        if is_current && has_gap && self.recovery_end.is_none() {
+            self.go_back(ack);
+        } else if is_current && window == 0 && view.local.window != 0 {
+            // A receiver without memory drops what its earlier window had allowed.
+            self.fed = ack;
+        }
+
         let delay = if ack.beyond(self.reported_ack) >= REPORT_BYTES { Duration::ZERO } else { REPORT_DELAY };
         self.report_at = Some(self.report_at.map_or(now + delay, |at| at.min(now + delay)));
         segment.is_bare_ack() && !std::mem::take(&mut self.owes_answer)

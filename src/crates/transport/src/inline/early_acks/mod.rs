@@ -48,6 +48,9 @@ pub const STALL_MAX: Duration = Duration::from_secs(15);
 const ENDING_MAX: Duration = Duration::from_secs(290);
 /// How long after a burst a late packet may still carry an older ACK than the local end has seen.
 const STRAGGLERS_FOR: Duration = Duration::from_secs(3);
+/// How long after a burst three full segments begin the next one. BBR remembers the RTT of early ACKs for 10 s, and meanwhile
+/// keeps as few as four segments in flight.
+const AFTERMATH: Duration = Duration::from_secs(15);
 /// The copies of a sender's last segments are dropped after this time, because their ACKs may have taken the wire.
 const COPIES_KEPT_FOR: Duration = Duration::from_secs(5);
 
@@ -118,7 +121,9 @@ pub struct Connection {
     bursts: u32,
     feeding: Option<Box<Feeding>>,
     resetting: Option<Box<Resetting>>,
+    has_untold_loss: bool,
     stragglers_until: Mono,
+    aftermath_until: Mono,
     ending_since: Option<Mono>,
     /// Whether the remote and the local end have sent a FIN or a reset.
     has_finished: [bool; 2],
@@ -295,7 +300,8 @@ impl Connection {
         };
         let is_new = held.take(now, segment).is_some();
         let (ack, bulk_bytes) = (self.view.remote.ack, self.handshake.bulk_bytes());
-        if !held.covers(ack) || held.end.beyond(ack) < bulk_bytes {
+        let threshold = if now < self.aftermath_until { bulk_bytes * 3 / 8 } else { bulk_bytes };
+        if !held.covers(ack) || held.end.beyond(ack) < threshold {
             self.outgoing = Outgoing::Copied(held);
             return if is_new { Verdict::Copied } else { Verdict::Pass };
         }
@@ -531,6 +537,7 @@ impl Connection {
             Some(Ending::Delivered) => {
                 self.outgoing = Outgoing::Packets;
                 self.stragglers_until = now + STRAGGLERS_FOR;
+                self.aftermath_until = now + AFTERMATH;
             }
             Some(Ending::Reset) => {
                 self.drop_bursts();
@@ -539,7 +546,14 @@ impl Connection {
             None => {}
         }
 
+        let is_draining = conditions.must_end && self.burst().is_some();
         if let Some(feeding) = &mut self.feeding {
+            // Only a packet can tell the other agent of a doubt, so that it ends its burst.
+            feeding.owes_answer |= !conditions.may_hold;
+            // A program that waits to write into the closed window may not read meanwhile.
+            if is_draining {
+                feeding.moved_at = now;
+            }
             feeding.poll(now, &mut self.view, out);
             // The other agent may have gone. If not, it opens a new stream.
             if feeding.is_empty() && now.saturating_since(feeding.arrived_at.max(feeding.moved_at)) >= STALL_MAX {
@@ -552,10 +566,16 @@ impl Connection {
             self.drop_bursts();
             self.resetting = Some(Box::new(Resetting::begin(now, false)));
         }
-        if self.resetting.take_if(|resetting| resetting.poll(now, conditions, out)).is_some() {
+        if let Some(ended) = self.resetting.take_if(|resetting| resetting.poll(now, conditions, out)) {
+            self.has_untold_loss = !ended.is_peer_told;
             self.handshake = Handshake::default();
         }
         loss.map_or(Ok(()), Err)
+    }
+
+    /// Returns true once, after the connection has ended without the other agent knowing of its loss.
+    pub fn take_untold_loss(&mut self) -> bool {
+        std::mem::take(&mut self.has_untold_loss)
     }
 
     fn find_loss(&self, now: Mono) -> Option<Loss> {

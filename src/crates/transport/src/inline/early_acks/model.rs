@@ -52,7 +52,7 @@ pub struct Behaviour {
 
 pub struct ModelEnd {
     pub state: State,
-    behaviour: Behaviour,
+    pub behaviour: Behaviour,
     outbox: VecDeque<Sent>,
 
     /// The bytes that the program has written, and whether it has closed its direction after them.

@@ -18,6 +18,8 @@ const WINDOW_STEP_BYTES: usize = BACKLOG_BYTES / 4;
 const QUICK_ACKS: u8 = 64;
 /// The shortest time for which a sender still counts as sending in bulk. It is at least one RTT.
 const LINGER_MIN: Duration = Duration::from_millis(100);
+/// How long a sender counts as sending in bulk after a segment was lost on its way to the agent. That outlasts its timeout.
+const REPAIR_MAX: Duration = Duration::from_secs(1);
 
 /// The segments that the receiver has not acknowledged, without a gap.
 pub(super) struct Held {
@@ -111,6 +113,7 @@ pub(super) struct Sending {
     /// The bytes that the sender has sent since a time, which renew `bulk_at` if they are enough.
     tally: (usize, Mono),
     bulk_at: Mono,
+    repairs_until: Mono,
     /// When the receiver last acknowledged more, and when it last responded at all.
     pub moved_at: Mono,
     pub heard_at: Mono,
@@ -134,6 +137,7 @@ impl Sending {
             bulk_bytes,
             tally: (0, now),
             bulk_at: now,
+            repairs_until: now,
             moved_at: now,
             heard_at: now,
             held,
@@ -179,6 +183,9 @@ impl Sending {
         } else {
             // An early ACK has been lost, or a segment before this one.
             self.is_ack_due = true;
+            if is_in_window && segment.head.seq.is_after(self.held.end) {
+                self.repairs_until = now + REPAIR_MAX;
+            }
         }
     }
 
@@ -275,7 +282,7 @@ impl Sending {
         } else if now.saturating_since(since) >= linger {
             self.tally = (0, now);
         }
-        now.saturating_since(self.bulk_at) < linger
+        now.saturating_since(self.bulk_at) < linger || now < self.repairs_until
     }
 
     fn acknowledge(

@@ -33,6 +33,10 @@ pub(super) struct Waiting {
 }
 
 impl Entry {
+    fn expects_replies(&self, now: Mono) -> bool {
+        self.is_own && self.has_passed && self.way == Way::Session && is_within(self.sent_at, now, REPLIES_FOR)
+    }
+
     fn is_proven(&self, now: Mono, flow: Flow) -> bool {
         let lasts = if flow.protocol == TCP { OPENING_PROOF_LASTS } else { PROOF_LASTS };
         is_within(self.proof.map(|(at, _)| at), now, lasts)
@@ -52,16 +56,21 @@ impl Gate {
         let needs_proof = matches!(kind, Kind::Opening(_) | Kind::Datagram);
         let unseen = if matches!(kind, Kind::Opening(_)) { Way::Wire } else { Way::Session };
         // The peer has adopted a connection, which the kernel here may still pin to the wire.
-        if matches!(kind, Kind::Segment(flags) if flags & RST == 0) && !self.flows.contains_key(&flow) {
-            self.effects.push(Effect::Pin(flow, Pin::Kept));
-        }
+        let is_adopted = matches!(kind, Kind::Segment(flags) if flags & RST == 0) && !self.flows.contains_key(&flow);
+        self.effects.extend(is_adopted.then_some(Effect::Pin(flow, Pin::Kept)));
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return !needs_proof };
+        entry.is_kept |= is_adopted;
 
         if !needs_proof {
             Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);
             match kind {
                 Kind::Segment(flags) => entry.tcp.follow(flags, false),
-                Kind::Answering(opening) => entry.tcp.answered = Some(opening),
+                Kind::Answering(opening) => {
+                    entry.tcp.answered = Some(opening);
+                    // The peer names the number of routers only when it changes, so a new process must ask for it.
+                    let lacks_routers = !self.routers.contains_key(&flow.remote.ip());
+                    self.effects.extend(lacks_routers.then_some(Effect::Tell(flow, Verdict::Wanted)));
+                }
                 Kind::Opening(_) | Kind::Datagram => {}
             }
             if entry.way == Way::Wire && entry.tcp.is_open {
@@ -69,11 +78,8 @@ impl Gate {
             }
             return true;
         }
-        if kind == Kind::Datagram
-            && entry.is_own
-            && entry.way == Way::Session
-            && is_within(entry.sent_at, now, REPLIES_FOR)
-        {
+        if kind == Kind::Datagram && entry.expects_replies(now) {
+            entry.sent_at = Some(now);
             return true;
         }
         if entry.is_proven(now, flow) {
@@ -139,6 +145,14 @@ impl Gate {
         }
     }
 
+    /// Delivers the replies that have overtaken the verdict on their flow.
+    pub(super) fn deliver_replies(&mut self, now: Mono, flow: Flow) {
+        let entry = self.flows.get_mut(&flow).filter(|entry| flow.protocol != TCP && entry.expects_replies(now));
+        let Some(waiting) = entry.and_then(|entry| entry.waiting.take()) else { return };
+        let packets = waiting.packets.take(&mut self.kept_bytes);
+        self.effects.extend(packets.into_iter().map(|datagram| Effect::Deliver(flow, datagram)));
+    }
+
     pub(super) fn give_verdict(&mut self, now: Mono, flow: Flow) {
         // An older proof belongs to an earlier test.
         let proof = self.flows.get(&flow).and_then(|entry| entry.proof);
@@ -159,6 +173,8 @@ impl Gate {
         let Some(waiting) = entry.waiting.as_mut().filter(|waiting| now >= waiting.tells_at) else { return };
         waiting.tells_at = now + UNKNOWN_INTERVAL;
         self.timers.insert((waiting.tells_at, flow));
-        self.effects.extend((flow.protocol != TCP).then_some(Effect::Tell(flow, Verdict::Unknown)));
+        // The datagrams may be replies, which this host's own test is about to admit.
+        let may_be_replies = entry.is_own && entry.test.is_some();
+        self.effects.extend((flow.protocol != TCP && !may_be_replies).then_some(Effect::Tell(flow, Verdict::Unknown)));
     }
 }

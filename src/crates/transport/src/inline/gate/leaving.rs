@@ -223,7 +223,11 @@ impl Gate {
         entry.sent_at = Some(now);
         let probe = entry.probe.get_or_insert_with(|| probe_of(captured.packet, captured.header).into());
 
-        entry.is_own |= !is_within(entry.received_at, now, REPLIES_FOR);
+        // As in conntrack, a flow keeps its direction until both ends have been silent.
+        match is_within(entry.received_at, now, REPLIES_FOR) {
+            true => entry.received_at = Some(now),
+            false => entry.is_own = true,
+        }
         if !(entry.is_own || entry.is_unknown_to_peer)
             || entry.test.is_some()
             || is_within(entry.tested_at, now, RENEW_AFTER)
@@ -301,7 +305,7 @@ impl Gate {
     fn fail(&mut self, flow: Flow) {
         let Some(entry) = self.flows.get_mut(&flow) else { return };
         let Some(copies) = Self::end_test(entry, &mut self.kept_bytes) else { return };
-        (entry.way, entry.passed_at) = (Way::Wire, None);
+        (entry.way, entry.passed_at, entry.has_passed) = (Way::Wire, None, false);
         self.effects.extend(copies.into_iter().map(Effect::Release));
         self.effects.push(Effect::Unproven(flow));
     }
@@ -332,7 +336,8 @@ impl Gate {
                 self.effects.push(Effect::Routers(flow.remote.ip(), routers));
                 if entry.test.is_some() {
                     Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);
-                    (entry.way, entry.passed_at) = (Way::Session, Some(now));
+                    (entry.way, entry.passed_at, entry.has_passed) = (Way::Session, Some(now), true);
+                    self.deliver_replies(now, flow);
                 }
             }
             Verdict::PassedInMidStream if entry.way == Way::Undecided => {

@@ -113,10 +113,14 @@ struct Entry {
     is_unknown_to_peer: bool,
     /// Whether the peer has said of a probe of the last test that it is missing.
     is_missed: bool,
+    /// Whether the kernel may have [`Pin::Kept`] for the connection.
+    is_kept: bool,
     used_at: Mono,
-    /// When the last packet has left, and when the last one has arrived.
+    /// When a datagram has last left or got a reply, and when one of the peer's flow has last arrived or been answered.
     sent_at: Option<Mono>,
     received_at: Option<Mono>,
+    /// Whether the wire has passed this host's probe, and no later test has failed. Only then do replies need none.
+    has_passed: bool,
     /// This host's probe of a datagram flow.
     probe: Option<Box<[u8]>>,
     test: Option<Box<Test>>,
@@ -175,9 +179,11 @@ impl Entry {
             is_own: false,
             is_unknown_to_peer: false,
             is_missed: false,
+            is_kept: false,
             used_at: now,
             sent_at: None,
             received_at: None,
+            has_passed: false,
             probe: None,
             test: None,
             tested_at: None,
@@ -231,8 +237,9 @@ impl Gate {
     /// Goes on carrying a flow of the previous process of a reload, and lets its replies pass.
     pub fn inherit(&mut self, now: Mono, flow: Flow) {
         if let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) {
-            (entry.is_own, entry.sent_at) = (true, Some(now));
+            (entry.is_own, entry.has_passed, entry.sent_at) = (true, true, Some(now));
             entry.tcp.is_open = flow.protocol == TCP;
+            entry.is_kept = flow.protocol == TCP;
         }
     }
 
@@ -261,10 +268,12 @@ impl Gate {
 
     /// Pins the carried connections that `is_unneeded` names, so that the kernel goes on capturing them.
     pub fn keep_connections(&mut self, is_unneeded: impl Fn(Flow) -> bool) {
-        let is_kept = |(flow, entry): &(&Flow, &Entry)| {
-            flow.protocol == TCP && entry.way == Way::Session && !entry.tcp.is_closed() && is_unneeded(**flow)
-        };
-        self.effects.extend(self.flows.iter().filter(is_kept).map(|(flow, _)| Effect::Pin(*flow, Pin::Kept)));
+        for (flow, entry) in &mut self.flows {
+            if flow.protocol == TCP && entry.way == Way::Session && !entry.tcp.is_closed() && is_unneeded(*flow) {
+                entry.is_kept = true;
+                self.effects.push(Effect::Pin(*flow, Pin::Kept));
+            }
+        }
     }
 
     /// Forgets the flows that have ended, or have been idle for too long.
@@ -281,6 +290,7 @@ impl Gate {
             let stays = now.saturating_since(entry.used_at) < limit;
             if !stays {
                 self.kept_bytes -= entry.kept_bytes();
+                self.effects.extend((entry.is_kept && entry.tcp.is_closed()).then_some(Effect::Pin(*flow, Pin::Ended)));
             }
             stays
         });

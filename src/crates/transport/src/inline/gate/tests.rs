@@ -283,6 +283,59 @@ fn a_datagram_flow_outlasts_a_new_process_at_either_end() {
     assert_eq!((pair.delivered, pair.released), ([1, 2], [0, 0]));
 }
 
+// accepts: 127-1
+#[test]
+fn a_stream_that_answers_one_datagram_needs_no_probe_however_long_it_lasts() {
+    let mut pair = Pair::new([true, false]);
+    pair.send(CLIENT, &datagram(CLIENT));
+    for _ in 0..60 {
+        pair.run(10 * SECOND);
+        pair.send(SERVER, &datagram(SERVER));
+    }
+    pair.run(SECOND);
+    assert_eq!((pair.delivered, pair.released, pair.probes), ([60, 1], [0, 0], 1));
+}
+
+// accepts: 127-1
+#[test]
+fn datagrams_that_both_ends_send_at_once_arrive_only_if_the_wire_passes_one_direction() {
+    for (passes, delivered) in [([false, false], [0, 0]), ([true, false], [1, 1]), ([true, true], [1, 1])] {
+        let mut pair = Pair::new(passes);
+        [CLIENT, SERVER].into_iter().for_each(|from| _ = pair.send(from, &datagram(from)));
+        pair.run(10 * SECOND);
+        assert_eq!(pair.delivered, delivered, "{passes:?}");
+    }
+}
+
+#[test]
+fn a_new_process_that_only_opens_connections_learns_the_number_of_routers() {
+    let mut pair = Pair::connected([true; 2]);
+    pair.run(20 * SECOND);
+    pair.gates[CLIENT] = Gate::default();
+    for (from, has_ack) in [(CLIENT, false), (SERVER, true)] {
+        pair.send(from, &segment(from, true, has_ack));
+        pair.run(DELAY);
+    }
+    pair.run(SECOND);
+    assert_eq!(pair.gates[CLIENT].routers, [(ADDRESSES[SERVER].into(), ROUTERS)].into());
+}
+
+// accepts: 126-2
+#[test]
+fn the_pin_of_a_kept_connection_ends_with_it() {
+    let mut pair = Pair::connected([true; 2]);
+    pair.gates[CLIENT].keep_connections(|_| true);
+    let mut reset = vec![];
+    builder(CLIENT).tcp(PORTS[CLIENT], PORTS[SERVER], 1001, 0).rst().write(&mut reset, &[]).unwrap();
+    pair.send(CLIENT, &reset);
+    pair.run(CLOSED_MAX + SECOND);
+    assert!(
+        matches!(pair.others[..], [.., Effect::Pin(_, Pin::Kept), Effect::Pin(_, Pin::Ended)]),
+        "{:?}",
+        pair.others
+    );
+}
+
 // accepts: 127-4
 #[test]
 fn a_connection_stays_on_the_wire_if_another_machine_has_answered_it() {

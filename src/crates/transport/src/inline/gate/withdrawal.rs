@@ -13,7 +13,6 @@ use std::{net::IpAddr, time::Duration};
 
 /// How long a firewall may remember a SYN without a response. Linux does so for 120 s.
 const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(180);
-const TOGETHER: Duration = Duration::from_millis(20);
 
 impl Gate {
     /// Notes that this process has replaced another, whose connections may be young.
@@ -21,12 +20,8 @@ impl Gate {
         self.reloaded_at = Some(now);
     }
 
-    /// Withdraws a probe that has just arrived, before it is handled. One withdrawal serves all that arrive together, and NAT would
-    /// let a second one through untranslated.
+    /// Withdraws all probes of a flow that have arrived so far. A later one has passed NAT after this, and needs its own withdrawal.
     pub fn withdraw_probe(&mut self, now: Mono, flow: Flow) {
-        if is_within(self.flows.get(&flow).and_then(|entry| entry.proof).map(|(at, _)| at), now, TOGETHER) {
-            return;
-        }
         withdrawal_of(flow, 0).into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
     }
 

@@ -406,6 +406,11 @@ impl Kernel for FakeKernel {
         })
     }
 
+    fn remove_inline(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        // The simulator's wire keeps that state.
+        Box::pin(async { Ok(()) })
+    }
+
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async move {
             self.fault("removing tables")?;

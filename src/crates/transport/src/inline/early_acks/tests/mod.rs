@@ -4,16 +4,19 @@ mod world;
 
 use super::{
     Connection, Loss, SILENCE_MAX, STALL_MAX, Verdict,
+    feeding::Feeding,
     model::{Behaviour, State},
     sending::Held,
+    stream::Record,
+    view::View,
 };
-use crate::inline::segment::{Head, RST, Segment, Seq};
+use crate::inline::segment::{ACK, Head, RST, Segment, Seq};
 use arctic_core::{
     model::{Doubt, Mono, Rng},
     wire::inline::Pin,
 };
 use std::time::Duration;
-use world::{STEP, World};
+use world::{STEP, Sink, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DELAY: Duration = Duration::from_millis(75);
@@ -219,6 +222,94 @@ fn only_a_crash_of_the_senders_agent_loses_bytes_and_both_ends_then_get_a_reset(
             if at == CLIENT { is_reset } else { is_complete }
         ));
         assert!(world.run_until(5 * SECOND, is_free));
+    }
+}
+
+// accepts: 126-4
+#[test]
+fn a_stop_during_an_outage_leaves_the_reset_of_the_receiver_to_the_next_start() {
+    let mut world = stalled_upload();
+    world.is_cut = true;
+    world.hosts[CLIENT].is_stopping = true;
+    assert!(world.run_until(2 * STALL_MAX, |world| world.hosts[CLIENT].agent.is_none()));
+
+    world.is_cut = false;
+    world.start(CLIENT);
+    assert!(world.run_until(2 * SECOND, is_reset));
+    assert!(world.run_until(10 * SECOND, is_free));
+}
+
+// accepts: 126-3
+#[test]
+fn a_program_that_reads_only_after_writing_outlasts_a_slow_drain() {
+    let mut world = upload(300_000);
+    world.hosts[SERVER].end.written = 300_000;
+    world.hosts.iter_mut().for_each(|host| host.reads = 0);
+    world.run_for(SECOND);
+
+    world.hosts[CLIENT].is_stopping = true;
+    world.hosts[SERVER].reads = 30;
+    assert!(world.run_until(60 * SECOND, |world| world.hosts[SERVER].end.received == 300_000));
+    world.hosts[CLIENT].reads = usize::MAX;
+    assert!(world.run_until(SECOND, |world| world.hosts[CLIENT].end.received == 300_000));
+    assert_eq!(world.hosts[CLIENT].losses, []);
+}
+
+// accepts: 126-1
+#[test]
+fn a_sender_that_a_burst_has_left_with_four_segments_in_flight_gets_another() {
+    let mut world = upload(200_000);
+    world.run_for(SECOND);
+    assert!(is_free(&world));
+
+    world.hosts[CLIENT].end.behaviour.congestion_window = 4000;
+    world.hosts[CLIENT].end.written += 100_000;
+    assert!(world.run_until(3 * DELAY, |world| world.hosts[SERVER].end.received == 300_000));
+}
+
+// accepts: 126-7
+#[test]
+fn a_feeder_passes_acks_as_packets_only_while_it_has_a_doubt_to_tell() {
+    for may_hold in [true, false] {
+        let mut world = stalled_upload();
+        let before = world.hosts[SERVER].packets;
+        (world.hosts[SERVER].may_hold, world.hosts[SERVER].reads) = (may_hold, 500);
+        world.run_for(SECOND);
+        assert_eq!(world.hosts[SERVER].packets == before, may_hold);
+    }
+}
+
+#[test]
+fn a_segment_that_is_lost_before_the_senders_agent_does_not_end_the_burst() {
+    let mut world = upload(100_000);
+    world.run_until(SECOND, |world| world.hosts[CLIENT].end.acknowledged == 100_000);
+
+    let end = &mut world.hosts[CLIENT].end;
+    end.written += 200_000;
+    end.poll(world.now).expect("this segment is lost");
+    assert!(world.run_until(SECOND, |world| world.hosts[SERVER].end.received == 300_000));
+    assert_eq!(world.hosts[CLIENT].agent.as_ref().unwrap().burst(), Some(1));
+}
+
+#[test]
+fn the_feeder_repeats_at_once_what_a_single_ack_shows_to_be_missing() {
+    let start = STOCK.initial_seq + 1;
+    for (window, sacked_until) in [(400, Some(start + 50_000)), (0, None)] {
+        let mut view = View::default();
+        (view.local.ack, view.local.window, view.local.scale) = (start, 500, 7);
+        let mut feeding = Feeding::begin(Mono::default(), start, &view);
+        let head = Head { seq: start, flags: ACK, packet_data_max: 1000, ..Head::default() };
+        feeding
+            .handle_stream(Mono::default(), &Record::of(&Segment::new(head, &[0; 50_000])).encoded, &mut view)
+            .unwrap();
+        feeding.poll(Mono::default(), &mut view, &mut Sink::default());
+
+        let head = Head { ack: start + 1000, window, flags: ACK, ..Head::default() };
+        feeding.handle_ack(Mono::default(), &Segment { sacked_until, ..Segment::new(head, &[]) }, &view);
+        view.local.follow(&Head { window: 500, ..head });
+        let mut sink = Sink::default();
+        feeding.poll(Mono::default(), &mut view, &mut sink);
+        assert_eq!(sink.delivered.first().map(|sent| sent.head.seq), Some(head.ack));
     }
 }
 

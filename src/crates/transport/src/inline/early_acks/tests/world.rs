@@ -27,7 +27,7 @@ enum Message {
 
 #[derive(Default)]
 pub(super) struct Sink {
-    delivered: Vec<Sent>,
+    pub delivered: Vec<Sent>,
     sent: Vec<Sent>,
     notices: Vec<Notice>,
 }
@@ -67,6 +67,8 @@ pub(super) struct Host {
     pub reads: usize,
     /// The number of segments that have reached the end while it was told more than the other end had.
     pub early_acks: usize,
+    /// The number of packets that its agent has sent through the session.
+    pub packets: usize,
     stream: Option<Stream>,
     /// When the agent learns that the stream which it feeds has ended.
     feeding_ends_at: Option<Mono>,
@@ -103,6 +105,7 @@ impl World {
             losses: vec![],
             reads: usize::MAX,
             early_acks: 0,
+            packets: 0,
             stream: None,
             feeding_ends_at: None,
             inbox: VecDeque::new(),
@@ -217,6 +220,7 @@ impl World {
     }
 
     fn carry(&mut self, from: usize, sent: Sent) {
+        self.hosts[from].packets += 1;
         let doubt = self.hosts[from].agent.as_ref().and_then(Connection::own_doubt);
         self.transmit(from, Message::Carried(sent, doubt));
     }
@@ -292,9 +296,10 @@ impl World {
         let pin = self.pin(at);
         let host = &mut self.hosts[at];
         host.losses.extend(result.err());
-        host.is_recorded = pin == Pin::Held;
+        let leaves_record = host.agent.as_mut().is_some_and(Connection::take_untold_loss) && host.is_stopping;
+        host.is_recorded = pin == Pin::Held || leaves_record;
         host.agent.iter_mut().for_each(Connection::handle_recorded);
-        if pin == Pin::Free && host.is_stopping && self.hosts[1 - at].stream.is_none() {
+        if leaves_record || pin == Pin::Free && host.is_stopping && self.hosts[1 - at].stream.is_none() {
             self.crash(at);
         }
     }
