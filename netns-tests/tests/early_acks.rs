@@ -371,8 +371,8 @@ fn a_running_transfer_loses_its_early_acks_when_its_receiver_turns_them_off() {
 }
 
 // accepts: 127-5
-#[test]
 #[allow(clippy::disallowed_methods)] // The limit is a rate in real time.
+#[test]
 fn a_servers_limit_holds_for_its_routes_and_its_other_traffic_together() {
     const BYTES_EACH: u64 = 1_500_000;
     const BYTES_PER_SECOND: f64 = 500_000.0;

@@ -36,6 +36,7 @@ fn samples() -> Vec<Ruleset> {
     let proxied = |ruleset| {
         let mut proxied = Ruleset {
             has_tftp_helper: true,
+            answers_early: true,
             has_labels: true,
             can_count: true,
             can_log: true,
