@@ -358,6 +358,18 @@ fn a_policy_that_refuses_a_whole_route_is_named_with_the_rule_that_keeps_it() {
     pair.wait_for_status("ready", "");
 }
 
+// accepts: 125-4
+#[test]
+fn a_first_offer_names_each_route_that_it_cuts_off() {
+    require!(PRODUCT);
+    let pair = Pair::routed("first-offer", |_| ());
+    pair.route("10.99.0.0/24");
+    let said = pair.at_tokyo.run(&["sites", "advertise", DIRECT_NET]).unwrap().stderr;
+    for network in [SERVER_NET, "10.99.0.0/24"] {
+        assert!(said.contains(&format!("routes {network} to tokyo, which has not agreed")), "{said}");
+    }
+}
+
 // accepts: 125-11
 #[test]
 fn status_names_a_route_that_its_target_could_only_send_to_the_provider() {

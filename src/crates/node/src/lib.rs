@@ -45,7 +45,7 @@ pub use apply::{boot::install_stored_guards, kernel::clear_kernel_state};
 pub(crate) use cluster::gossip::SyncOutcome;
 pub use cluster::sites::{
     InlinePacket, InlineReport, InlineTraffic, RuleContext, consent_warnings, first_policy_warning, hiding_warnings,
-    inline_addresses_for, publish_policy,
+    inline_addresses_for, publish_policy, refused_routes,
 };
 pub use cluster::{
     invite::Invited,

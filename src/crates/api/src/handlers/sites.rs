@@ -83,7 +83,7 @@ pub(crate) async fn update(r: Request) -> ApiResult {
     let checks_inline = inline.turns_on() && !r.dry_run;
     let checks_routes = options.advertise_interfaces.is_some() && !r.dry_run;
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
-    let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
+    let written = transaction::configure(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
         let old = membership::site_record(&**tx, author.peer_id)?;
         let advertise = options.advertise.take().unwrap_or_else(|| old.site.advertise.clone());
@@ -109,9 +109,15 @@ pub(crate) async fn update(r: Request) -> ApiResult {
             tx.set_held_networks(held.as_ref().filter(|_| options.fail_closed != Some(false)))?;
         }
         tx.put_site(&author, &new)?;
-        Ok(described(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, &membership::grants(&**tx)?)?)
+
+        // The offers limit what this host delivers, so a change of them can cut off a manual route.
+        let has_new_offers = new.site.advertise != old.site.advertise;
+        let refused = if has_new_offers { arctic_node::refused_routes(tx, author.peer_id)? } else { vec![] };
+        let peer = tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?;
+        Ok((described(tx, &peer, &membership::grants(&**tx)?)?, refused))
     });
-    let site = site.await?;
+    let (site, refused) = written.await?;
+    notices.extend(refused.iter().map(|finding| format!("{}; to allow it, run `{}`", finding.cause, finding.fix)));
     // The setting `fail_closed` takes effect through the automatic services, so they are updated before `guards.json` is saved.
     // If they cannot be written now, their driver reports that and tries again.
     if sets_guard && r.node().cluster().sites.follow_offers().await.is_ok() {

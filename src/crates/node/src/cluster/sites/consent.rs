@@ -12,6 +12,8 @@ use ipnet::IpNet;
 use std::collections::BTreeSet;
 
 const ALLOW: &str = "arctic policy allow";
+/// The most refused routes of one service that are named.
+const NAMED_MAX: usize = 8;
 
 /// Traffic that an `allow` rule could name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +66,10 @@ pub fn consent_warnings(view: &View<'_>, service: &Service) -> Result<Vec<String
     let mut warnings = vec![];
     for target in service.body.targets() {
         let consent = Consent::of(target, &site_record(view, target)?);
-        let Some(RefusedRoute { dest, fix }) = refused_route(view, service, target, &consent)? else { continue };
+        let Some(RefusedRoute { dest, fix }) = refused_routes_of(view, service, target, &consent)?.into_iter().next()
+        else {
+            continue;
+        };
 
         // Only the target knows which of its other routes are older than its upgrade, and so must be kept.
         let services = view.capturing_services()?;
@@ -77,7 +82,7 @@ pub fn consent_warnings(view: &View<'_>, service: &Service) -> Result<Vec<String
             });
         let fix = if may_have_inherited { "arctic doctor" } else { &fix };
 
-        let name = view.peer(target)?.map_or_else(|| target.to_string(), |row| row.display_name());
+        let name = name_of(view, target)?;
         warnings.push(format!("{name} has not agreed to deliver traffic for {dest}; run `{fix}` as root there"));
     }
     Ok(warnings)
@@ -87,17 +92,18 @@ fn dest_of(route: &Route) -> Option<IpNet> {
     route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))
 }
 
-fn refused_route(
+fn refused_routes_of(
     view: &View<'_>,
     Service { body, .. }: &Service,
     target: PeerId,
     consent: &Consent,
-) -> Result<Option<RefusedRoute>, StoreError> {
+) -> Result<Vec<RefusedRoute>, StoreError> {
     let own_policy = published_policy(view, target)?;
     let cluster_policy = view.cluster_policy()?;
     let has_policy = own_policy.is_some() || cluster_policy.is_some() && !consent.obeys_only_root;
     let relayed = relayed_networks(view, target, consent)?;
 
+    let mut refused = vec![];
     for dest in body.routes.iter().filter_map(dest_of) {
         let wanted = Allowance::of_route(body.source_peer_id, dest, Ports::ANY);
         let is_refused_by =
@@ -115,9 +121,12 @@ fn refused_route(
         } else {
             continue;
         };
-        return Ok(Some(RefusedRoute { dest, fix }));
+        refused.push(RefusedRoute { dest, fix });
+        if refused.len() == NAMED_MAX {
+            break;
+        }
     }
-    Ok(None)
+    Ok(refused)
 }
 
 /// Returns the networks of other sites, to which `host` passes traffic on.
@@ -231,37 +240,40 @@ fn creating(rules: &[Vec<Clause>]) -> String {
     format!(r"printf '%s\n'{} | arctic policy set -", String::from_iter(rules.iter().map(line)))
 }
 
-impl Sites {
-    /// Names the routes to this host that carry nothing, because it has not agreed to them.
-    pub(super) fn refused_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
-        self.store.read(|view| {
-            let limits = view.delivery_limits(own, None)?;
-            let has_policy = limits.has_widening_policy(view.policy(own)?.as_ref());
-            // Otherwise the service itself has the condition `NOT_AGREED`.
-            let is_incoming = |Service { body, .. }: &&Service| {
-                !body.automatic
-                    && body.targets().any(|target| target == own)
-                    && (has_policy || limits.consent.covers_anything_of(body.source_peer_id))
-            };
+/// Names the routes to this host that carry nothing, because it has not agreed to them.
+pub fn refused_routes(view: &View<'_>, own: PeerId) -> Result<Vec<Finding>, StoreError> {
+    let limits = view.delivery_limits(own, None)?;
+    let has_policy = limits.has_widening_policy(view.policy(own)?.as_ref());
+    // Otherwise the service itself has the condition `NOT_AGREED`.
+    let is_incoming = |Service { body, .. }: &&Service| {
+        !body.automatic
+            && body.targets().any(|target| target == own)
+            && (has_policy || limits.consent.covers_anything_of(body.source_peer_id))
+    };
+    let inline = view.inline_table(own, &[])?;
+    // The source peer shows the cause too, so it names this host.
+    let host = name_of(view, own)?;
 
-            let inline = view.inline_table(own, &[])?;
+    let mut findings = vec![];
+    for whole in view.capturing_services()?.iter().filter(is_incoming) {
+        // No policy applies to inline traffic.
+        let mut service = whole.clone();
+        service.body.routes.retain(|route| !is_between_servers(&inline, own, &whole.body, route));
 
-            let mut findings = vec![];
-            for whole in view.capturing_services()?.iter().filter(is_incoming) {
-                // No policy applies to inline traffic.
-                let mut service = whole.clone();
-                service.body.routes.retain(|route| !is_between_servers(&inline, own, &whole.body, route));
-                let Some(RefusedRoute { dest, fix }) = refused_route(view, &service, own, &limits.consent)? else {
-                    continue;
-                };
-                let name = &service.body.name;
-                let cause = format!("service {name} routes {dest} to this host, which has not agreed to deliver there");
-                findings.push(Finding::new("route.refused", cause, fix));
-            }
-            Ok(findings)
-        })
+        let name = &service.body.name;
+        for RefusedRoute { dest, fix } in refused_routes_of(view, &service, own, &limits.consent)? {
+            let cause = format!("service {name} routes {dest} to {host}, which has not agreed to deliver there");
+            findings.push(Finding::new("route.refused", cause, fix));
+        }
     }
+    Ok(findings)
+}
 
+fn name_of(view: &View<'_>, peer: PeerId) -> Result<String, StoreError> {
+    Ok(view.peer(peer)?.map_or_else(|| peer.to_string(), |row| row.display_name()))
+}
+
+impl Sites {
     /// Names the routes that other members made before this inline server began to obey only its own root.
     pub(super) fn foreign_routes(&self, own: PeerId) -> Result<Vec<Finding>, StoreError> {
         self.store.read(|view| {

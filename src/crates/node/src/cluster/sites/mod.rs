@@ -11,7 +11,7 @@ mod policy;
 mod report;
 mod routing;
 
-pub use consent::{consent_warnings, first_policy_warning};
+pub use consent::{consent_warnings, first_policy_warning, refused_routes};
 pub use inline::{InlinePacket, InlineReport, InlineTraffic};
 pub use notes::hiding_warnings;
 pub use plan::inline_addresses_for;

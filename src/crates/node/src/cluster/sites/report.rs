@@ -107,7 +107,8 @@ impl Sites {
         let guards = self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix(), &healthy))?;
         checks.extend(guards.into_iter().map(Check::from));
         let of_cluster = self.store.read(|v| v.cluster_policy())?;
-        checks.extend(self.foreign_routes(own)?.into_iter().chain(self.refused_routes(own)?).map(Check::from));
+        let refused = self.store.read(|v| super::refused_routes(v, own))?;
+        checks.extend(self.foreign_routes(own)?.into_iter().chain(refused).map(Check::from));
         // Every supported release enforces both, and `version.refused` reports the members that run another.
         if peers.iter().any(PeerRow::is_too_old) {
             checks.extend(
