@@ -15,6 +15,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::bulk;
 use netns_tests::cluster::{Cluster, wait_for_route};
 use netns_tests::datagram::ask_udp;
+use netns_tests::duplex;
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{API_PORT, CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, SERVER_V6, at};
@@ -106,6 +107,36 @@ fn busy_connections_survive_a_flush_of_all_rules() {
         let ends: Vec<_> = busy.into_iter().map(|flow| flow.join().unwrap().map_err(|e| e.to_string())).collect();
         assert!(ends.iter().all(Result::is_ok), "{ends:?}");
     });
+}
+
+#[test]
+fn a_response_arrives_soon_although_the_source_peers_firewall_has_forgotten_its_connection() {
+    require!(PRODUCT);
+    let world = World::new("forgot", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let london = &world.sites.london;
+    let rules = "ct state established accept; iifname to-tokyo tcp sport 61000 drop";
+    london
+        .sh(&format!("nft 'table inet fw {{ chain in {{ type filter hook input priority 0; {rules}; }}; }}'"))
+        .unwrap();
+
+    let [mut client, mut server] =
+        duplex::connect(&world.sites.client, 0, &world.sites.server, at(SERVER, 7100)).unwrap();
+    wait("the firewall has forgotten the connection right after a request", DEADLINE, || {
+        let asked = Instant::now();
+        client.write_all(b"?").and_then(|()| server.read_exact(&mut [0]))?;
+        eventually("the request is acknowledged", DEADLINE, || {
+            !london.sh("ss -Htni dport = :61000").unwrap().contains("unacked")
+        });
+        london.sh("conntrack -D -p tcp --dport 61000")?;
+        ensure!(asked.elapsed() < Duration::from_secs(2), "the probe may already have left");
+        Ok(())
+    });
+    server.write_all(b"!").unwrap();
+
+    // The usual keepalive probe would come only after a minute.
+    client.set_read_timeout(Some(Duration::from_secs(45))).unwrap();
+    client.read_exact(&mut [0]).unwrap();
 }
 
 #[test]

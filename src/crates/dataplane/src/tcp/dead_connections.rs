@@ -26,6 +26,9 @@ const REPLACED_FOR: Duration = Duration::from_secs(3);
 const SILENT_FOR: Duration = Duration::from_secs(8);
 /// The number of retransmits or probes that must go unanswered within `SILENT_FOR`, unless the session has left the path too.
 const UNANSWERED_MIN: u8 = 3;
+/// The silence after which a connection that has just sent data gets a keepalive probe, and for how long it counts as such.
+const PROBE_AFTER_DATA: Duration = Duration::from_secs(5);
+const ACTIVE_FOR: Duration = Duration::from_secs(8);
 
 /// How a connection to a peer came about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +60,9 @@ struct Watched {
     replaced_since: Option<Instant>,
     /// When the peer was reached at another address, and how many segments were unanswered by then.
     suspected: Option<(Instant, u8)>,
+    /// The bytes that the peer has acknowledged, and when they last grew, unless that was long ago.
+    acknowledged_bytes: u64,
+    active_at: Option<Instant>,
 }
 
 type ReadSession = Box<dyn Fn(PeerId) -> Option<SessionReport> + Send + Sync>;
@@ -98,6 +104,8 @@ impl Connections {
             is_left_behind: false,
             replaced_since: None,
             suspected: None,
+            acknowledged_bytes: sockets::acknowledged_bytes(&tcp).unwrap_or(0),
+            active_at: None,
         };
         watched.compare_with(&self.session(peer).unwrap_or_default());
         lock(&self.added).push(watched);
@@ -205,6 +213,7 @@ impl Watched {
     fn check(&mut self, now: Instant, reached: Option<&Arrival>, report: &SessionReport) -> bool {
         let Some(tcp) = self.tcp.upgrade() else { return false };
         self.follow_interface(&tcp, report);
+        self.probe_after_data(now, &tcp);
         let cause = if self.replaced_since.is_some_and(|since| now - since >= REPLACED_FOR) {
             "this host no longer has its source address"
         } else if self.has_peer_moved(now, &tcp, reached, report) {
@@ -216,6 +225,24 @@ impl Watched {
         // This fails only if the connection has already failed.
         let _ = sockets::abandon(&tcp);
         false
+    }
+
+    /// Brings the first keepalive probe after a request forward. A firewall that has lost the connection, as masquerading does
+    /// when its interface restarts, drops the response until this end sends again.
+    fn probe_after_data(&mut self, now: Instant, tcp: &TcpStream) {
+        let Some(bytes) = sockets::acknowledged_bytes(tcp).ok().filter(|_| self.suspected.is_none()) else { return };
+        let is_over =
+            |at: &mut Instant| now - *at >= ACTIVE_FOR && sockets::unanswered(tcp).is_ok_and(|count| count == 0);
+        let silence = if std::mem::replace(&mut self.acknowledged_bytes, bytes) != bytes {
+            self.active_at = Some(now);
+            PROBE_AFTER_DATA
+        } else if self.active_at.take_if(is_over).is_some() {
+            sockets::KEEPALIVE
+        } else {
+            return;
+        };
+        // This fails only if the connection has failed, which the next read reports.
+        let _ = sockets::set_keepalive_time(tcp, silence);
     }
 
     fn has_peer_moved(
@@ -274,6 +301,8 @@ mod tests {
             is_left_behind: false,
             replaced_since: None,
             suspected: None,
+            acknowledged_bytes: 0,
+            active_at: None,
         };
         for paths in [&[before], after] {
             let up = |&path| PathReport {
