@@ -255,7 +255,7 @@ impl Outgoing {
 
         while let Some(unwritten) = connection.unwritten() {
             let allowed = ready!(poll_quotas(&mut self.quotas, cx)).min(unwritten.len());
-            let written = ready!(self.stream.poll_send(cx, &unwritten[..allowed]))?;
+            let written = ready!(self.stream.poll_send_shared(cx, &unwritten.slice(..allowed)))?;
             self.quotas.iter_mut().for_each(|quota| quota.consume(written));
             connection.handle_written(written);
         }

@@ -160,7 +160,7 @@ impl State {
         self.task.is_some() || now < self.trusted_until
     }
 
-    /// Charges the held segments to the budget. The stream of a burst has a second copy of them.
+    /// Charges the held segments to the budget. The stream of a burst has a second copy of the small ones.
     pub(super) fn charge(&mut self) {
         self.memory.set_backlog(2 * self.connection.held_bytes());
     }

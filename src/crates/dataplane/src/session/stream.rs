@@ -12,7 +12,7 @@ use arctic_transport::{
     packet::frame::{End, StreamId},
     session::Handle,
 };
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use std::{
     future::poll_fn,
     io,
@@ -89,8 +89,12 @@ impl View {
         })
     }
 
-    fn poll_write(&self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        match ready!(self.with(cx, Interest::Write, |session, _| session.write(self.stream, data)))? {
+    fn poll_write(
+        &self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(&mut Multiplexer, StreamId) -> Progress,
+    ) -> Poll<io::Result<usize>> {
+        match ready!(self.with(cx, Interest::Write, |session, _| write(session, self.stream)))? {
             Progress::Moved(n) => Poll::Ready(Ok(n)),
             _ => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
         }
@@ -133,6 +137,11 @@ impl KcpStream {
         self.view.poll_read(cx, wanted, out)
     }
 
+    /// Writes the start of bytes that the caller keeps anyway, so that the stream need not copy them.
+    pub(crate) fn poll_send_shared(&self, cx: &mut Context<'_>, data: &Bytes) -> Poll<io::Result<usize>> {
+        self.view.poll_write(cx, |session, stream| session.write_shared(stream, data))
+    }
+
     pub(crate) fn keep_off_metered_paths(&self) {
         self.view.with_session(|session| session.streams.avoid_metered(self.view.stream));
     }
@@ -163,11 +172,11 @@ impl Carrier for KcpStream {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        self.view.poll_write(cx, data)
+        self.view.poll_write(cx, |session, stream| session.write(stream, data))
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.view.poll_write(cx, &[]).map_ok(|_| ())
+        self.view.poll_write(cx, |session, stream| session.write(stream, &[])).map_ok(|_| ())
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -222,6 +222,12 @@ impl OpenSubflow {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, connection: &mut TlsStream) -> Poll<Result<(), SubflowStop>> {
         ready!(connection.poll_flush(cx))?;
+        let shared = self.with(cx.waker(), |subflow, now, session| subflow.poll_shared(now, session, READ_BYTES))?;
+        if let Some((head, pieces)) = shared {
+            let parts = [&head[..]].into_iter().chain(pieces.iter().map(|piece| &piece[..]));
+            return Poll::Ready(Ok(connection.send_parts(parts)?));
+        }
+
         with_plain(|plain| {
             let record = &mut plain[..READ_BYTES];
             let length = self.with(cx.waker(), |subflow, now, session| subflow.poll_transmit(now, session, record))?;

@@ -28,10 +28,12 @@ use crate::{
         frame::{self, Ack, Frame, FrameError, StreamId},
         loss::{AckReport, SentFrame, Timing},
     },
-    streams::{Streams, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES, ids::StreamIds},
+    streams::{
+        Streams, WINDOW_ASSUMED_MAX_BYTES, WINDOW_ASSUMED_RATE, WINDOW_INITIAL_BYTES, ids::StreamIds, stream::Offered,
+    },
 };
 use arctic_core::model::Mono;
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use outgoing::RETRANSMIT_DELAY_DIVISOR;
 use scheduler::Scheduler;
 use space::{Space, Spaces};
@@ -149,7 +151,12 @@ impl Multiplexer {
     }
 
     pub fn write(&mut self, id: StreamId, data: &[u8]) -> Progress {
-        self.streams.write(id, data, self.streams.unsent_max(&self.spaces))
+        self.streams.write(id, Offered::Slice(data), self.streams.unsent_max(&self.spaces))
+    }
+
+    /// Like [`Self::write`], but keeps a reference to large data instead of a copy.
+    pub fn write_shared(&mut self, id: StreamId, data: &Bytes) -> Progress {
+        self.streams.write(id, Offered::Shared(data), self.streams.unsent_max(&self.spaces))
     }
 
     /// Reads at most `max` bytes from a stream and appends them to `out`.

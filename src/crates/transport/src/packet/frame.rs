@@ -265,7 +265,10 @@ impl Frame<'_> {
                 put(out, shard.len() as u64);
                 out.extend_from_slice(shard);
             }
-            Frame::Stream { stream, offset, end, data } => put_stream(out, *stream, *offset, *end, [data, &[]]),
+            Frame::Stream { stream, offset, end, data } => {
+                put_stream_head(out, *stream, *offset, *end, data.len() as u64);
+                out.extend_from_slice(data);
+            }
         }
     }
 }
@@ -276,15 +279,14 @@ pub(crate) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
     1 + bytes(stream) + bytes(offset) + 2
 }
 
-/// Appends a kcp STREAM frame to a packet, copying its data from two slices.
-pub(crate) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, data: [&[u8]; 2]) {
+/// Appends the start of a kcp STREAM frame to a packet. `length` bytes of data must follow.
+pub(crate) fn put_stream_head(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, length: u64) {
     let kind = match end {
         None => STREAM,
         Some(End::Finished) => STREAM_FINISHED,
         Some(End::Cut) => STREAM_CUT,
     };
-    put_all(out, kind, &[stream, offset, (data[0].len() + data[1].len()) as u64]);
-    data.into_iter().for_each(|piece| out.extend_from_slice(piece));
+    put_all(out, kind, &[stream, offset, length]);
 }
 
 /// Decodes all frames in the payload of a kcp packet. Fails if any frame is invalid.

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `set` | Holds the streams of a session, and the frames that they have yet to send. |
 //! | `stream` | Retransmits and reassembles the data of one stream. |
+//! | `send_buffer` | Holds the bytes that a stream may have to retransmit. |
 //! | `subflow` | Carries the data of one stream over a TCP connection instead of the session's packets. |
 //! | `ids` | Knows which end opens which stream IDs, and which of them have been used. |
 //! | `windows` | Sizes the receive windows and the send buffers of a session's streams. |
 
 pub(crate) mod ids;
+mod send_buffer;
 mod set;
 pub(crate) mod stream;
 mod subflow;

@@ -3,7 +3,7 @@
 use super::{
     MAX_STREAMS_PER_SESSION, UNSENT_MAX_BYTES, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
     ids::StreamIds,
-    stream::{Spare, Stream, StreamRange, StreamState},
+    stream::{Offered, Spare, Stream, StreamRange, StreamState},
 };
 use crate::{
     budget::Budget,
@@ -92,7 +92,7 @@ impl Streams {
     }
 
     /// Buffers data until the stream has `max` unsent bytes.
-    pub(crate) fn write(&mut self, id: StreamId, data: &[u8], max: usize) -> Progress {
+    pub(crate) fn write(&mut self, id: StreamId, offered: Offered<'_>, max: usize) -> Progress {
         let Some(stream) = self.all.get_mut(&id).filter(|stream| !stream.is_reset()) else {
             return Progress::Reset { untouched: false };
         };
@@ -106,8 +106,8 @@ impl Streams {
             stream.writer_blocked = true;
             return Progress::Blocked;
         }
-        let taken = room.min(data.len());
-        stream.sending.write(&data[..taken], &mut self.spare);
+        let taken = room.min(offered.bytes().len());
+        stream.sending.write(offered, taken, &mut self.spare);
         self.queue(id);
         Progress::Moved(taken)
     }

@@ -3,16 +3,17 @@
 
 use super::{
     PIECES_MAX, WINDOW_INITIAL_BYTES, WINDOW_MAX_BYTES, WINDOW_MIN_BYTES, WINDOW_SPAN_MIN, WINDOW_UNPROVEN_BYTES,
+    send_buffer::{SHARED_MIN_BYTES, SendBuffer},
 };
 use crate::{
     budget::Share,
     packet::{
-        frame::{End, NUMBER_MAX, StreamId, put_stream, stream_overhead},
+        frame::{End, NUMBER_MAX, StreamId, put_stream_head, stream_overhead},
         ranges::RangeSet,
     },
 };
 use arctic_core::model::{Mono, TrafficClass};
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use std::{collections::VecDeque, num::NonZeroU64, ops::Range, time::Duration};
 
 /// Empty buffers that the streams of a session share for reuse, so that an idle stream holds no memory.
@@ -25,7 +26,7 @@ const SPARE_MAX: usize = 2;
 const SPARE_MAX_BYTES: usize = 256 << 10;
 
 impl Spare {
-    fn fill(&mut self, buffer: &mut VecDeque<u8>) {
+    pub(super) fn fill(&mut self, buffer: &mut VecDeque<u8>) {
         if buffer.capacity() == 0 {
             *buffer = self.0.pop().unwrap_or_default();
         }
@@ -35,6 +36,23 @@ impl Spare {
         let unused = std::mem::take(buffer);
         if self.0.len() < SPARE_MAX && (1..=SPARE_MAX_BYTES).contains(&unused.capacity()) {
             self.0.push(unused);
+        }
+    }
+}
+
+/// What a writer offers to a stream.
+#[derive(Clone, Copy)]
+pub(crate) enum Offered<'a> {
+    Slice(&'a [u8]),
+    /// The stream may keep a reference to these bytes instead of a copy.
+    Shared(&'a Bytes),
+}
+
+impl Offered<'_> {
+    pub(super) fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Slice(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
         }
     }
 }
@@ -59,7 +77,7 @@ enum EndState {
 /// The sending half of a stream. It buffers all data from the first unacknowledged byte on.
 #[derive(Default)]
 pub(crate) struct Sending {
-    buffer: VecDeque<u8>,
+    buffer: SendBuffer,
     /// The stream offset of the first unacknowledged byte, which is the first byte in `buffer`.
     base: u64,
     /// The stream offset of the first byte that has not been sent yet.
@@ -102,23 +120,29 @@ impl Sending {
 
     /// Copies as much data from the offset `from` on to `out` as fits and flow control allows, and counts it as sent. Skips
     /// the data that has left the buffer. Returns the offsets that it has copied.
-    pub(crate) fn take_for_subflow(&mut self, from: u64, out: &mut [u8]) -> Range<u64> {
+    pub(crate) fn take_for_subflow(&mut self, from: u64, mut out: &mut [u8]) -> Range<u64> {
         let start = from.max(self.base);
         let stop = start + self.allowed().saturating_sub(start).min(out.len() as u64);
-        let [front, back] = self.slices(start..stop);
-        out[..front.len()].copy_from_slice(front);
-        out[front.len()..][..back.len()].copy_from_slice(back);
+        self.buffer.for_each_slice(self.places(start..stop), |slice| out.put_slice(slice));
 
         self.next = self.next.max(stop);
         start..stop
     }
 
-    /// Returns the buffered data between two stream offsets.
-    fn slices(&self, offsets: Range<u64>) -> [&[u8]; 2] {
-        let (front, back) = self.buffer.as_slices();
-        let (from, to) = ((offsets.start - self.base) as usize, (offsets.end - self.base) as usize);
-        let split = front.len();
-        [&front[from.min(split)..to.min(split)], &back[from.max(split) - split..to.max(split) - split]]
+    /// Like [`Self::take_for_subflow`], for at most `room` bytes that need no copy. It takes none if the next ones do.
+    pub(crate) fn share_with_subflow(&mut self, from: u64, room: u64) -> (Range<u64>, Vec<Bytes>) {
+        let start = from.max(self.base);
+        let limit = start + self.allowed().saturating_sub(start).min(room);
+        let pieces = self.buffer.share(self.places(start..limit));
+        let stop = start + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+
+        self.next = self.next.max(stop);
+        (start..stop, pieces)
+    }
+
+    /// Returns where the data between two stream offsets lies in the buffer.
+    fn places(&self, offsets: Range<u64>) -> Range<usize> {
+        (offsets.start - self.base) as usize..(offsets.end - self.base) as usize
     }
 
     pub(crate) fn unsent(&self) -> usize {
@@ -141,14 +165,18 @@ impl Sending {
         self.buffer.len() + usize::from(self.is_ended() && !self.end_is(EndState::Acked))
     }
 
-    pub(crate) fn write(&mut self, data: &[u8], spare: &mut Spare) {
+    /// Takes the first `length` bytes of what a writer offers.
+    pub(crate) fn write(&mut self, offered: Offered<'_>, length: usize, spare: &mut Spare) {
         debug_assert!(self.end.is_none());
-        if !data.is_empty() {
-            if self.buffer.is_empty() {
-                self.burst_start = self.next;
-            }
-            spare.fill(&mut self.buffer);
-            self.buffer.extend(data);
+        if length == 0 {
+            return;
+        }
+        if self.buffer.is_empty() {
+            self.burst_start = self.next;
+        }
+        match offered {
+            Offered::Shared(bytes) if length >= SHARED_MIN_BYTES => self.buffer.push_shared(bytes.slice(..length)),
+            _ => self.buffer.push_copy(&offered.bytes()[..length], spare),
         }
     }
 
@@ -268,7 +296,8 @@ impl Sending {
             *state = (*state).max(EndState::Sent);
             *end
         });
-        put_stream(out, stream, start, end, self.slices(start..stop));
+        put_stream_head(out, stream, start, end, stop - start);
+        self.buffer.for_each_slice(self.places(start..stop), |slice| out.extend_from_slice(slice));
         Some(StreamRange { stream, offset: start, length: (stop - start) as u32, end: end.is_some() })
     }
 
@@ -293,13 +322,14 @@ impl Sending {
             && start == self.base
         {
             self.acked.pop_first();
-            self.buffer.drain(..(stop - start) as usize);
+            self.buffer.advance((stop - start) as usize);
             self.base = stop;
-            if self.buffer.is_empty() {
-                spare.take(&mut self.buffer);
-            } else if self.base == self.max_data && self.buffer.capacity() > 2 * self.buffer.len() {
+            let copied = &mut self.buffer.copied;
+            if copied.is_empty() {
+                spare.take(copied);
+            } else if self.base == self.max_data && copied.capacity() > 2 * copied.len() {
                 // The reader has stalled, so release the capacity that held the bytes in flight.
-                self.buffer.shrink_to_fit();
+                copied.shrink_to_fit();
             }
         }
         if range.end {
@@ -321,6 +351,8 @@ pub(crate) struct Receiving {
     end: Option<(u64, End)>,
     pub max_data: u64,
     pub share: Share,
+    /// Whether the buffer stays when it has run empty. That of a fast subflow would otherwise have to grow again at once.
+    keeps_buffer: bool,
     /// The time and the read offset at the last measurement of how fast the stream is read, which sizes its receive
     /// window.
     was: (Mono, u64),
@@ -336,6 +368,7 @@ impl Receiving {
             end: None,
             max_data: WINDOW_INITIAL_BYTES,
             share,
+            keeps_buffer: false,
             was: (now, 0),
         }
     }
@@ -422,7 +455,7 @@ impl Receiving {
         out.put_slice(&front[..from_front]);
         out.put_slice(&back[..n - from_front]);
         self.buffer.drain(..n);
-        if self.buffer.is_empty() {
+        if self.buffer.is_empty() && !self.keeps_buffer {
             spare.take(&mut self.buffer);
         }
         self.read += n as u64;
@@ -433,6 +466,13 @@ impl Receiving {
             self.buffer.shrink_to(kept);
         }
         n
+    }
+
+    pub(crate) fn keep_buffer(&mut self, keeps: bool) {
+        self.keeps_buffer = keeps;
+        if !keeps && self.buffer.is_empty() {
+            self.buffer = VecDeque::new();
+        }
     }
 
     /// Returns how the stream ended, once all of its data has been read.

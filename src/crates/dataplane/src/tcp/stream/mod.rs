@@ -191,8 +191,20 @@ impl TlsStream {
 
     /// Sends at most `READ_BYTES` of the current stream. Whatever the socket does not accept is buffered until the next flush.
     pub(crate) fn send_data(&mut self, data: &[u8]) -> io::Result<()> {
-        self.send(|records, out| data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)))?;
-        self.sent += data.len() as u64;
+        self.send_parts([data])
+    }
+
+    /// Like [`Self::send_data`], for data in a few parts.
+    pub(crate) fn send_parts<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> io::Result<()> {
+        let mut bytes = 0;
+        self.send(|records, out| {
+            for frame in parts.into_iter().flat_map(|part| part.chunks(FRAME_MAX_BYTES)) {
+                seal_frame(records, frame, out)?;
+                bytes += frame.len();
+            }
+            Ok(())
+        })?;
+        self.sent += bytes as u64;
         Ok(())
     }
 

@@ -18,6 +18,7 @@ const FIRST: i32 = -500;
 const LAST: i32 = i32::MAX - 1;
 const UDP_PAYLOAD_OFFSET: u32 = 8;
 const TCP_SEQUENCE_OFFSET: u32 = 4;
+const INSTRUCTION_MAX_BYTES: u32 = 60;
 
 /// The nflog group that receives the probes.
 pub const PROBES_GROUP: u16 = 61_004;
@@ -73,7 +74,14 @@ pub fn table(plan: &WirePlan, mask: MarkMask, user: u32, offloading: &BTreeSet<S
     let mut table = Table {
         name: TABLE,
         sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
-        chains: vec![draft.take(), draft.to_peer(), draft.postrouting(), draft.of_peer(), arriving()],
+        chains: vec![
+            draft.take(),
+            draft.to_peer(),
+            draft.postrouting(),
+            draft.of_peer(),
+            draft.instructions(),
+            arriving(),
+        ],
     };
     offloaded::add(&mut table, &draft, offloading);
     table
@@ -277,6 +285,19 @@ impl Draft<'_> {
     }
 
     fn of_peer(&self) -> Chain {
+        // An instruction is a bare TCP header, so no packet with data needs to pass its rules.
+        let is_short = Match::NoLongerThan(INSTRUCTION_MAX_BYTES);
+        let mut rules = vec![Rule::new([is_short], Action::Jump("instruction".to_owned()), "")];
+        for family in Family::BOTH {
+            rules.extend(swallow_probes(family));
+            rules.extend(pinned(family, false, Action::Accept));
+            rules.extend(follow_wire(family));
+            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
+        }
+        Chain::regular("from_peer", rules)
+    }
+
+    fn instructions(&self) -> Chain {
         let mut rules = vec![Rule::new(
             [has_password(lease_password(self.plan.secret))],
             Action::Sequence(vec![Action::RenewLiveness, Action::Drop]),
@@ -284,14 +305,11 @@ impl Draft<'_> {
         )];
         for family in Family::BOTH {
             rules.extend(Pin::ALL.map(|pin| self.set_pin(family, pin)));
-            rules.extend(swallow_probes(family));
-            rules.extend(pinned(family, false, Action::Accept));
-            rules.extend(follow_wire(family));
-            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
         }
+
         let is_pin = has_password(Pin::Wire.password(self.plan.secret));
         rules.push(Rule::new([is_pin], Action::Drop, "discard a pin for which the set has no room"));
-        Chain::regular("from_peer", rules)
+        Chain::regular("instruction", rules)
     }
 
     /// The agent sets a pin with a segment and not with a transaction, which would make other programs read the ruleset again.

@@ -30,7 +30,7 @@ use arctic_core::{
     model::{Doubt, Mono},
     wire::inline::{Notice, Pin},
 };
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use feeding::Feeding;
 use handshake::Handshake;
 use resetting::Resetting;
@@ -437,7 +437,7 @@ impl Connection {
         }
     }
 
-    pub fn unwritten(&self) -> Option<&[u8]> {
+    pub fn unwritten(&self) -> Option<&Bytes> {
         if let Outgoing::Burst(sending) = &self.outgoing { sending.unwritten() } else { None }
     }
 

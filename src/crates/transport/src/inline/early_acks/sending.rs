@@ -153,8 +153,8 @@ impl Sending {
         self.partial_progress.clear();
     }
 
-    pub(super) fn unwritten(&self) -> Option<&[u8]> {
-        self.outbox.front().map(|bytes| &bytes[..])
+    pub(super) fn unwritten(&self) -> Option<&Bytes> {
+        self.outbox.front()
     }
 
     pub(super) fn handle_written(&mut self, bytes: usize) {

@@ -17,14 +17,14 @@ mod tests;
 
 use super::{
     StreamEvent, Streams, WINDOW_MAX_BYTES,
-    stream::{Stream, StreamRange},
+    stream::{Sending, Stream, StreamRange},
 };
 use crate::{
     multiplexer::{Multiplexer, Violation},
     packet::frame::{Frame, NUMBER_MAX, StreamId},
 };
 use arctic_core::model::{Mono, TrafficClass};
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use std::{num::NonZeroU64, ops::Range, time::Duration};
 
 const HEAD_BYTES: usize = 20;
@@ -130,6 +130,7 @@ impl Subflow {
         let stream = session.streams.all.get_mut(&id).filter(|stream| stream.may_get_subflow())?;
         let offset = stream.sending.begin_subflow();
         let first_new = stream.sending.sent();
+        stream.receiving.keep_buffer(true);
 
         Some(Self {
             stream: id,
@@ -153,6 +154,7 @@ impl Subflow {
     pub fn close(self, session: &mut Multiplexer) {
         let Some(stream) = session.streams.all.get_mut(&self.stream) else { return };
         stream.sending.has_subflow = false;
+        stream.receiving.keep_buffer(false);
         let sent = stream.sending.sent();
         session.streams.on_lost(self.range(sent));
         // Let the stream's reader see that its transport has changed.
@@ -169,10 +171,12 @@ impl Subflow {
 
     /// Writes the next record to `out`, and returns its length. Returns 0 if there is nothing to send.
     pub fn poll_transmit(&mut self, now: Mono, session: &mut Multiplexer, out: &mut [u8]) -> usize {
-        let (mut head, data) = out.split_at_mut(HEAD_BYTES);
+        let (head, data) = out.split_at_mut(HEAD_BYTES);
         let offsets = match self.unannounced.take() {
             Some(first_new) => first_new..first_new,
-            None => self.take_data(now, &mut session.streams, data),
+            None => self.take_data(now, &mut session.streams, data.len(), |sending, from, room| {
+                sending.take_for_subflow(from, &mut data[..room as usize])
+            }),
         };
         let length = (offsets.end - offsets.start) as usize;
         // The peer needs the last acknowledgement of a finished stream now, because the subflow is about to end.
@@ -181,22 +185,58 @@ impl Subflow {
             return 0;
         }
 
-        head.put_u64(self.received);
-        head.put_u64(offsets.start);
-        head.put_u32(length as u32);
-        self.reported = self.received;
-        self.record_due = None;
+        head.copy_from_slice(&self.head_of(offsets));
         HEAD_BYTES + length
     }
 
-    /// Copies the next data to `out`, and returns its offsets.
-    fn take_data(&mut self, now: Mono, streams: &mut Streams, out: &mut [u8]) -> Range<u64> {
+    /// Returns the head and the data of the next record of at most `bytes`, if the stream's writer has shared that data.
+    /// That saves the copy of [`Self::poll_transmit`], which must be called otherwise.
+    pub fn poll_shared(
+        &mut self,
+        now: Mono,
+        session: &mut Multiplexer,
+        bytes: usize,
+    ) -> Option<([u8; HEAD_BYTES], Vec<Bytes>)> {
+        if self.unannounced.is_some() {
+            return None;
+        }
+
+        let mut pieces = vec![];
+        let offsets = self.take_data(now, &mut session.streams, bytes - HEAD_BYTES, |sending, from, room| {
+            let offsets;
+            (offsets, pieces) = sending.share_with_subflow(from, room);
+            offsets
+        });
+        (!offsets.is_empty()).then(|| (self.head_of(offsets), pieces))
+    }
+
+    /// Returns the head of a record that is about to be sent.
+    fn head_of(&mut self, offsets: Range<u64>) -> [u8; HEAD_BYTES] {
+        let mut head = [0; HEAD_BYTES];
+        let mut fields = &mut head[..];
+        fields.put_u64(self.received);
+        fields.put_u64(offsets.start);
+        fields.put_u32((offsets.end - offsets.start) as u32);
+
+        self.reported = self.received;
+        self.record_due = None;
+        head
+    }
+
+    /// Lets `take` have the next data, from an offset on and within some room, and returns the offsets that it has taken.
+    fn take_data(
+        &mut self,
+        now: Mono,
+        streams: &mut Streams,
+        bytes: usize,
+        take: impl FnOnce(&mut Sending, u64, u64) -> Range<u64>,
+    ) -> Range<u64> {
         let next = self.in_flight.end;
         let Some(stream) = streams.all.get_mut(&self.stream).filter(|stream| !stream.is_reset()) else {
             return next..next;
         };
-        let room = WINDOW_MAX_BYTES.saturating_sub(next - self.in_flight.start).min(out.len() as u64);
-        let offsets = stream.sending.take_for_subflow(next, &mut out[..room as usize]);
+        let room = WINDOW_MAX_BYTES.saturating_sub(next - self.in_flight.start).min(bytes as u64);
+        let offsets = take(&mut stream.sending, next, room);
         if offsets.is_empty() {
             return offsets;
         }
