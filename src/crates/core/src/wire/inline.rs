@@ -277,8 +277,8 @@ pub enum Pin {
     Wire = 3,
     /// It captures them while the agent runs, because the wire has not been shown to pass them.
     Kept = 4,
-    /// It forgets [`Self::Wire`] and [`Self::Kept`], because the connection is over.
-    Ended = 5,
+    /// It forgets [`Self::Wire`] and [`Self::Kept`], because the connection needs neither, or is over.
+    Released = 5,
 }
 
 /// Returns the sequence and the acknowledgement number of the segment by which an agent renews its lease.
@@ -288,7 +288,7 @@ pub fn lease_password(mut secret: [u8; 8]) -> [u8; 8] {
 }
 
 impl Pin {
-    pub const ALL: [Self; 6] = [Self::Free, Self::Busy, Self::Held, Self::Wire, Self::Kept, Self::Ended];
+    pub const ALL: [Self; 6] = [Self::Free, Self::Busy, Self::Held, Self::Wire, Self::Kept, Self::Released];
 
     /// Returns the sequence and the acknowledgement number of the segment by which an agent sets this pin.
     pub fn password(self, mut secret: [u8; 8]) -> [u8; 8] {

@@ -151,7 +151,9 @@ impl Running {
             };
         };
         let (now, hop_limit) = (out.now, hop_limit_of(datagram, header));
-        Ok(remote.is_exempt || self.with_gate(out, |gate| gate.handle_arriving(now, subject, hop_limit, datagram)))
+        let is_unneeded = |flow| self.is_unneeded(remote.standing, flow);
+        Ok(remote.is_exempt
+            || self.with_gate(out, |gate| gate.handle_arriving(now, subject, hop_limit, datagram, is_unneeded)))
     }
 
     pub(super) fn handle_verdict(
@@ -247,6 +249,11 @@ impl Running {
         let packets = lock(&self.packets);
         let route = packets.route_leaving(flow.local.ip(), flow.remote.ip());
         route.is_some_and(|(peer, offered)| packets.is_direct(peer, with_local(flow, offered)))
+    }
+
+    /// Returns whether the kernel would leave a flow on the wire without a pin, although the peer could carry it.
+    pub(super) fn is_unneeded(&self, standing: Standing, flow: Flow) -> bool {
+        standing == Standing::Unneeded || self.is_direct(flow)
     }
 
     fn has_burst(&self, subject: Subject) -> bool {

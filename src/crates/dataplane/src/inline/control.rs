@@ -98,11 +98,8 @@ impl Running {
     fn keep_connections(self: &Arc<Self>, is_selected: impl Fn(IpAddr) -> bool) {
         let mut remotes = lock(&self.admission).remotes.clone();
         remotes.retain(|address, remote| remote.standing != Standing::Unavailable && is_selected(*address));
-        let is_unneeded = |flow: Flow| {
-            remotes
-                .get(&flow.remote.ip())
-                .is_some_and(|remote| remote.standing == Standing::Unneeded || self.is_direct(flow))
-        };
+        let is_unneeded =
+            |flow: Flow| remotes.get(&flow.remote.ip()).is_some_and(|remote| self.is_unneeded(remote.standing, flow));
         if !remotes.is_empty() {
             self.with_output(|out| self.with_gate(out, |gate| gate.keep_connections(is_unneeded)));
         }

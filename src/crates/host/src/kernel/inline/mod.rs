@@ -323,7 +323,7 @@ impl Draft<'_> {
             Pin::Held => vec![note(busy), note(held)],
             Pin::Wire => vec![forget(kept), note(wire)],
             Pin::Kept => vec![forget(wire), note(kept)],
-            Pin::Ended => vec![forget(wire), forget(kept)],
+            Pin::Released => vec![forget(wire), forget(kept)],
         };
         actions.push(Action::Drop);
         Rule::new(

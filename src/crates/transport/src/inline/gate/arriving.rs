@@ -47,7 +47,15 @@ impl Gate {
     /// Returns whether a packet of the session may be delivered now. If it only lacks its probe so far, `datagram` is kept.
     ///
     /// Only a SYN can open a connection, so the other segments need no entry, which a new process would lack.
-    pub fn handle_arriving(&mut self, now: Mono, subject: Subject, hop_limit: u8, datagram: &[u8]) -> bool {
+    /// `is_unneeded` has the same meaning as in [`Gate::keep_connections`].
+    pub fn handle_arriving(
+        &mut self,
+        now: Mono,
+        subject: Subject,
+        hop_limit: u8,
+        datagram: &[u8],
+        is_unneeded: impl FnOnce(Flow) -> bool,
+    ) -> bool {
         let (flow, kind) = match subject {
             Subject::Own(flow, kind) => (flow, kind),
             Subject::Error(_) | Subject::LaterFragment => return true,
@@ -57,9 +65,10 @@ impl Gate {
         let unseen = if matches!(kind, Kind::Opening(_)) { Way::Wire } else { Way::Session };
         // The peer has adopted a connection, which the kernel here may still pin to the wire.
         let is_adopted = matches!(kind, Kind::Segment(flags) if flags & RST == 0) && !self.flows.contains_key(&flow);
-        self.effects.extend(is_adopted.then_some(Effect::Pin(flow, Pin::Kept)));
+        let is_kept = is_adopted && is_unneeded(flow);
+        self.effects.extend(is_adopted.then_some(Effect::Pin(flow, if is_kept { Pin::Kept } else { Pin::Released })));
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else { return !needs_proof };
-        entry.is_kept |= is_adopted;
+        entry.is_kept |= is_kept;
 
         if !needs_proof {
             Self::accept_connection(entry, &mut self.kept_bytes, &mut self.effects);

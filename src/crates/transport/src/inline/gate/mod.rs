@@ -290,7 +290,8 @@ impl Gate {
             let stays = now.saturating_since(entry.used_at) < limit;
             if !stays {
                 self.kept_bytes -= entry.kept_bytes();
-                self.effects.extend((entry.is_kept && entry.tcp.is_closed()).then_some(Effect::Pin(*flow, Pin::Ended)));
+                self.effects
+                    .extend((entry.is_kept && entry.tcp.is_closed()).then_some(Effect::Pin(*flow, Pin::Released)));
             }
             stays
         });

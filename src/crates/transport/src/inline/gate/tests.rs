@@ -144,7 +144,9 @@ impl Pair {
             Message::Probe(probe) => gate.handle_probe(self.now, read(&probe).0, read(&probe).1 - ROUTERS),
             Message::Packet(packet) => {
                 let (subject, hop_limit) = read(&packet);
-                self.delivered[at] += usize::from(gate.handle_arriving(self.now, subject, hop_limit, &packet));
+                let is_unneeded = |_| self.standing == Standing::Unneeded;
+                self.delivered[at] +=
+                    usize::from(gate.handle_arriving(self.now, subject, hop_limit, &packet, is_unneeded));
             }
             Message::Verdict(flow, verdict) => gate.handle_verdict(self.now, flow, verdict, 2 * DELAY),
         }
@@ -330,7 +332,7 @@ fn the_pin_of_a_kept_connection_ends_with_it() {
     pair.send(CLIENT, &reset);
     pair.run(CLOSED_MAX + SECOND);
     assert!(
-        matches!(pair.others[..], [.., Effect::Pin(_, Pin::Kept), Effect::Pin(_, Pin::Ended)]),
+        matches!(pair.others[..], [.., Effect::Pin(_, Pin::Kept), Effect::Pin(_, Pin::Released)]),
         "{:?}",
         pair.others
     );
@@ -485,6 +487,20 @@ fn a_connection_that_a_new_process_adopts_takes_one_way_in_both_directions() {
         pair.run(SECOND);
         let ways = [CLIENT, SERVER].map(|from| pair.send(from, &segment(from, false, true)));
         assert_eq!(ways, [if is_remembered { Way::Wire } else { Way::Session }; 2]);
-        assert_eq!(pair.others.iter().any(|effect| matches!(effect, Effect::Pin(_, Pin::Kept))), !is_remembered);
+        assert_eq!(pair.others.iter().any(|effect| matches!(effect, Effect::Pin(_, Pin::Released))), !is_remembered);
+    }
+}
+
+// accepts: 126-2
+#[test]
+fn an_adopted_connection_is_pinned_only_where_the_kernel_would_leave_it_on_the_wire() {
+    for standing in [Standing::Carried, Standing::Unneeded] {
+        let mut pair = Pair::new([true; 2]);
+        pair.send(CLIENT, &segment(CLIENT, false, true));
+        pair.standing = standing;
+        pair.run(SECOND);
+
+        let is_pinned = pair.others.iter().any(|effect| matches!(effect, Effect::Pin(_, Pin::Kept)));
+        assert_eq!(is_pinned, standing == Standing::Unneeded);
     }
 }
