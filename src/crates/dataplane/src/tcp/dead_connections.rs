@@ -229,7 +229,12 @@ impl Watched {
 
     /// Brings the first keepalive probe after a request forward. A firewall that has lost the connection, as masquerading does
     /// when its interface restarts, drops the response until this end sends again.
+    ///
+    /// Only the end that has dialled does so. That firewall may answer a probe of the other end with a reset.
     fn probe_after_data(&mut self, now: Instant, tcp: &TcpStream) {
+        if self.origin != Origin::Direct {
+            return;
+        }
         let Some(bytes) = sockets::acknowledged_bytes(tcp).ok().filter(|_| self.suspected.is_none()) else { return };
         let is_over =
             |at: &mut Instant| now - *at >= ACTIVE_FOR && sockets::unanswered(tcp).is_ok_and(|count| count == 0);
