@@ -117,6 +117,24 @@ fn a_young_connection_falls_to_the_wire_through_a_stateful_provider() {
     streams.iter().for_each(assert_echoes);
 }
 
+// accepts: 126-2, 127-2
+#[test]
+fn a_connection_falls_to_a_wire_that_clamps_the_mss_and_drops_larger_packets() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let rules = "tcp flags & syn == syn tcp option maxseg size set 1240; meta length > 1300 drop";
+    nft(
+        way.internet(),
+        &format!("table inet narrow {{ chain forward {{ type filter hook forward priority 0; {rules}; }}; }}"),
+    );
+    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
+    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
+
+    way.shell("tokyo").ok(&["down", "--wait"]).unwrap();
+    eventually("london uses the wire", DEADLINE, || !sites(&way, "london").contains("routed"));
+    streams.iter().for_each(assert_echoes);
+}
+
 // accepts: 127-5
 #[test]
 fn a_connection_that_the_wire_stops_outlasts_a_direct_route_and_a_reload() {

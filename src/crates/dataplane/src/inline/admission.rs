@@ -14,7 +14,11 @@ use arctic_transport::{
         gate::{Captured, Effect, Gate, Outlook, Standing, Way},
         probe::{Kind, Subject, disguise, hop_limit_of},
     },
-    iptun::{TunnelRefusal, offload::Offload, packet::Header},
+    iptun::{
+        TunnelRefusal,
+        offload::{FRAME_HEADER_BYTES, Offload},
+        packet::Header,
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +71,8 @@ impl Admission {
 impl Running {
     /// Returns whether a captured frame may enter the session. Any other has been put on the wire, or waits in the gate.
     pub(super) fn admit_leaving(self: &Arc<Self>, out: &mut Output<'_>, frame: &mut [u8]) -> bool {
-        let Some((packet, Ok(header))) = Offload::of(frame).map(|(_, packet)| (packet, Header::parse(packet))) else {
+        let Some(((offload, packet), Ok(header))) = Offload::of(frame).map(|parts| (parts, Header::parse(parts.1)))
+        else {
             self.release(frame);
             return false;
         };
@@ -77,8 +82,12 @@ impl Running {
 
         let subject = Subject::of(packet, &header, true);
         let way = self.choose_way(out, subject, Captured { frame, packet, header: &header });
-        if way == Way::Wire {
-            self.release(frame);
+        match way {
+            Way::Wire => self.release(frame),
+            Way::Session if matches!(subject, Subject::Own(_, Kind::Answering(_))) => {
+                lock(&self.admission).gate.clamp_mss(subject, &mut frame[FRAME_HEADER_BYTES..], &header, offload);
+            }
+            Way::Session | Way::Undecided => {}
         }
         way == Way::Session
     }
@@ -152,8 +161,14 @@ impl Running {
         };
         let (now, hop_limit) = (out.now, hop_limit_of(datagram, header));
         let is_unneeded = |flow| self.is_unneeded(remote.standing, flow);
-        Ok(remote.is_exempt
-            || self.with_gate(out, |gate| gate.handle_arriving(now, subject, hop_limit, datagram, is_unneeded)))
+        let admit = |gate: &mut Gate| {
+            let is_admitted = gate.handle_arriving(now, subject, hop_limit, datagram, is_unneeded);
+            if is_admitted && matches!(subject, Subject::Own(_, Kind::Opening(_))) {
+                gate.clamp_mss(subject, datagram, header, Offload::default());
+            }
+            is_admitted
+        };
+        Ok(remote.is_exempt || self.with_gate(out, admit))
     }
 
     pub(super) fn handle_verdict(
@@ -234,6 +249,7 @@ impl Running {
                 gate.withdraw_probe(now, flow);
             }
             gate.handle_probe(now, subject, hop_limit_of(probe, &header));
+            gate.note_mss(subject, probe, &header);
         });
     }
 
@@ -305,6 +321,10 @@ impl Running {
             Effect::Deliver(flow, mut datagram) => {
                 let Some(((peer, _), header)) = route_of(flow).zip(Header::parse(&datagram).ok()) else { return };
                 let Some(tag) = Tag::of(&datagram, header.len) else { return };
+                if let Subject::Own(_, kind) = Subject::of(&datagram, &header, false) {
+                    let subject = Subject::Own(flow, kind);
+                    lock(&self.admission).gate.clamp_mss(subject, &mut datagram, &header, Offload::default());
+                }
                 self.take_admitted(out, peer, (&mut datagram, header, tag), false);
             }
         }

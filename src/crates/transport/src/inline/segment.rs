@@ -19,8 +19,11 @@ pub const ACK: u8 = 0x10;
 pub const URG: u8 = 0x20;
 /// The most data in one frame, which leaves room for the longest headers that [`Head::write`] writes.
 pub const DATA_MAX_BYTES: usize = 65_535 - V6_HEADER_BYTES - HEADER_BYTES - STAMPS_BYTES;
+/// The segment size that a sender without the option uses (RFC 9293 §3.7.1).
+pub(super) const MSS_DEFAULT: u16 = 536;
 
 const HEADER_BYTES: usize = 20;
+const CHECKSUM_OFFSET: usize = 16;
 const STAMPS_BYTES: usize = 12;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
@@ -248,6 +251,22 @@ impl Head {
             let sum = checksum(&frame[start..]);
             frame[start + 10..start + 12].copy_from_slice(&sum.to_be_bytes());
         }
+    }
+}
+
+/// Replaces the MSS of a segment in which [`Segment::parse`] has found one.
+pub(super) fn set_mss(packet: &mut [u8], header: &Header, offload: Offload, mss: u16) {
+    let tcp = &mut packet[header.transport..header.len];
+    let mut at = HEADER_BYTES;
+    while tcp[at] != OPTION_MSS {
+        at += if tcp[at] == OPTION_NOP { 1 } else { usize::from(tcp[at + 1]) };
+    }
+    tcp[at + 2..at + 4].copy_from_slice(&mss.to_be_bytes());
+
+    if !offload.needs_checksum {
+        tcp[CHECKSUM_OFFSET..][..2].fill(0);
+        let sum = !fold(sum_of(tcp, pseudo_sum(header.source, header.dest, TCP, tcp.len())));
+        tcp[CHECKSUM_OFFSET..][..2].copy_from_slice(&sum.to_be_bytes());
     }
 }
 

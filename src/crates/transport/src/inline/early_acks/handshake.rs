@@ -1,14 +1,13 @@
 //! Learns from a connection's handshake and its later segments whether it may get early ACKs.
 
 use super::{stream::SCALE_MAX, view::View};
-use crate::inline::segment::{ACK, Announced, Head, RST, SYN, Segment, Seq};
+use crate::inline::segment::{ACK, Announced, Head, MSS_DEFAULT, RST, SYN, Segment, Seq};
 use arctic_core::model::{Doubt, Mono};
 use std::time::Duration;
 
 /// A sender is in bulk with this many full segments in flight. That is just below the initial window of ten.
 const BULK_SEGMENTS: usize = 8;
-/// The segment size that a sender without the option uses (RFC 9293 §3.7.1), and the largest one that counts towards bulk.
-const MSS_DEFAULT: u16 = 536;
+/// The largest segment size that counts towards bulk.
 const MSS_COUNTED_MAX: u16 = 1400;
 /// An end that acknowledges anything this quickly is near its agent.
 const NEAR: Duration = Duration::from_millis(10);

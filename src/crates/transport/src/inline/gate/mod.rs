@@ -6,6 +6,7 @@
 //! `leaving` is the sender's side, and `arriving` the receiver's.
 
 mod arriving;
+mod clamping;
 mod leaving;
 #[cfg(test)]
 mod tests;
@@ -129,6 +130,7 @@ struct Entry {
     passed_at: Option<Mono>,
     /// When the peer's probe last arrived, and with which hop limit.
     proof: Option<(Mono, u8)>,
+    wire_mss: Option<clamping::WireMss>,
     waiting: Option<Box<arriving::Waiting>>,
     tcp: Tcp,
 }
@@ -189,6 +191,7 @@ impl Entry {
             tested_at: None,
             passed_at: None,
             proof: None,
+            wire_mss: None,
             waiting: None,
             tcp: Tcp::default(),
         }
