@@ -293,12 +293,12 @@ mod tests {
         Path::Udp { uplink: Some(uplink), local: None, port: LocalPort::Main, remote: (remote, 51840).into() }
     }
 
-    /// Returns the verdict on a connection from `PEER` by uplink 1, after the session's working paths have changed.
-    fn is_left_behind(before: Path, after: &[Path]) -> bool {
-        let mut connection = Watched {
+    /// Returns a connection with `PEER` by uplink 1.
+    fn watched(origin: Origin) -> Watched {
+        Watched {
             tcp: Weak::new(),
             peer: PeerId::from_bytes([1; 16]),
-            origin: Origin::Accepted,
+            origin,
             local: [10, 0, 0, 1].into(),
             remote: (PEER, 4000).into(),
             uplink: Some(1),
@@ -308,7 +308,12 @@ mod tests {
             suspected: None,
             acknowledged_bytes: 0,
             active_at: None,
-        };
+        }
+    }
+
+    /// Returns the verdict on an accepted connection, after the session's working paths have changed.
+    fn is_left_behind(before: Path, after: &[Path]) -> bool {
+        let mut connection = watched(Origin::Accepted);
         for paths in [&[before], after] {
             let up = |&path| PathReport {
                 path,
@@ -324,6 +329,26 @@ mod tests {
             connection.compare_with(&SessionReport { paths: paths.iter().map(up).collect(), ..Default::default() });
         }
         connection.is_left_behind
+    }
+
+    #[tokio::test]
+    async fn only_the_end_that_has_dialled_probes_soon_after_its_data() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let usual = sockets::KEEPALIVE;
+        for (origin, silence) in
+            [(Origin::Direct, PROBE_AFTER_DATA), (Origin::Accepted, usual), (Origin::Detour, usual)]
+        {
+            // The acknowledged SYN counts as data.
+            let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            sockets::set_wan_keepalive(&tcp).unwrap();
+            let keepalive = || socket2::SockRef::from(&tcp).tcp_keepalive_time().unwrap();
+            let (mut connection, now) = (watched(origin), Instant::now());
+
+            connection.probe_after_data(now, &tcp);
+            assert_eq!(keepalive(), silence, "{origin:?}");
+            connection.probe_after_data(now + ACTIVE_FOR, &tcp);
+            assert_eq!(keepalive(), usual, "{origin:?}");
+        }
     }
 
     #[test]
