@@ -272,7 +272,7 @@ fn a_connection_outlasts_the_flush_of_a_firewall_that_restores_the_whole_fwmark(
     let silent = format!("type filter hook input priority 0; meta l4proto tcp ip6 saddr {CLIENT_V6} drop");
     world.sites.server.sh(&format!("nft 'table inet silent {{ chain input {{ {silent}; }}; }}'")).unwrap();
 
-    for saving_hook in ["prerouting", "postrouting"] {
+    for saving_hook in ["prerouting", "input", "postrouting"] {
         let firewall = format!(
             "flush ruleset; table inet fw {{ counter sent {{ }}
             chain restore {{ type filter hook prerouting priority mangle; meta mark set ct mark
@@ -288,8 +288,11 @@ fn a_connection_outlasts_the_flush_of_a_firewall_that_restores_the_whole_fwmark(
         stream.write_all(b"1").and_then(|()| stream.read_exact(&mut [0])).unwrap();
 
         world.cluster.london.process().pause().unwrap();
-        stream.write_all(b"2").unwrap();
+        // In `input`, the saved mark lasts only until the proxy sends, so the client's ACK must be the last segment before the flush.
+        let (before, after) = b"2".split_at(usize::from(saving_hook != "input"));
+        stream.write_all(before).unwrap();
         nft(&world, &firewall);
+        stream.write_all(after).unwrap();
         eventually("the client has repeated its segment twice without Arctic's rules", DEADLINE, || {
             let counted = nft(&world, "list counter inet fw sent");
             !counted.contains("packets 0 ") && !counted.contains("packets 1 ")

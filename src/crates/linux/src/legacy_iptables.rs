@@ -66,9 +66,9 @@ fn evidence_in(modules: &str, prefix: &str, table: &str) -> Option<Evidence> {
     (!is_loaded(&format!("{prefix}_tables"))).then_some(Evidence::Unknown)
 }
 
-/// Returns whether there is any sign of a filter table.
-pub(crate) fn has_filter_table() -> bool {
-    tables().iter().any(|table| table.name == "filter" && table.evidence != Evidence::Unknown)
+/// Returns whether there is any sign of a table.
+pub(crate) fn has_table(name: &str) -> bool {
+    tables().iter().any(|table| table.name == name && table.evidence != Evidence::Unknown)
 }
 
 /// Returns whether rules may change without a trace in [`layouts`].

@@ -118,6 +118,7 @@ struct Sockets {
     has_tftp_helper: Option<bool>,
     can_count: bool,
     has_connection_labels: Option<bool>,
+    rerouting: nft::Rerouting,
     delivery_support: Feature<DeliverySupport>,
 }
 
@@ -138,6 +139,7 @@ impl LinuxKernel {
             has_tftp_helper: None,
             can_count: false,
             has_connection_labels: None,
+            rerouting: nft::Rerouting::default(),
             delivery_support: Feature::Unknown,
         };
         let sockets = Arc::new(Mutex::new(sockets));
@@ -282,6 +284,10 @@ impl Kernel for LinuxKernel {
 
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
+    }
+
+    fn has_rerouting_chain(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("reading the firewall's chains", |s| s.rerouting.has_chain(&s.netfilter))
     }
 
     fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {

@@ -176,6 +176,7 @@ fn ruleset(
         uplinks: surroundings.uplinks.clone(),
         public_addresses: surroundings.public_addresses.clone(),
         has_flowtable: surroundings.has_flowtable,
+        has_rerouting_chain: surroundings.has_rerouting_chain,
         public_uplinks: surroundings.public_uplinks.clone(),
         closed_uplinks: surroundings.closed_uplinks.iter().filter(is_closed).cloned().collect(),
         unheld: fallback::unheld(&observed.desired, &holds),

@@ -215,6 +215,9 @@ pub trait Kernel: Send + Sync {
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
+    /// Returns whether any firewall has a chain in which a new fwmark reroutes the packets of this host.
+    fn has_rerouting_chain(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
     /// Returns whether rules can give labels to tracked connections.
     fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 

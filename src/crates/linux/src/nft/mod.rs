@@ -22,7 +22,8 @@ pub(crate) use content::{changes_foreign_rules, concerns_us, is_deletion_of_our_
 pub(crate) use counters::TraceTable;
 pub(crate) use counters::read_counters;
 pub(crate) use firewall_check::{
-    check_readable, find as find_barriers, find_obstacles, find_packet_rule, foreign_chains, has_packet_rules, has_ufw,
+    Rerouting, check_readable, find as find_barriers, find_obstacles, find_packet_rule, foreign_chains,
+    has_packet_rules, has_ufw,
 };
 pub(crate) use liveness::Liveness;
 pub(crate) use liveness::RENEWING;

@@ -51,6 +51,7 @@ pub(super) struct Surroundings {
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_flowtable: bool,
+    pub has_rerouting_chain: bool,
     pub public_uplinks: Vec<PublicUplink>,
     pub closed_uplinks: Vec<ClosedUplink>,
     /// The families for which Arctic has turned forwarding on.
@@ -88,6 +89,7 @@ impl Surroundings {
             found.public_uplinks = strangers::public_uplinks(&gateway, query.offers.as_deref().unwrap_or_default());
             found.closed_uplinks = strangers::closed_uplinks(&gateway, &forwarding);
             found.forwarded = forwarding.turned_on;
+            found.has_rerouting_chain = kernel.has_rerouting_chain().await?;
             if query.has_default_routes {
                 found.routing = kernel.read_host_routing().await?;
                 found.client_networks = guests::client_networks(&gateway);

@@ -222,7 +222,19 @@ impl Ruleset {
                 )];
                 table.base(&format!("remember_{hook}"), ChainKind::Filter, hook, priority::AFTER_CONNTRACK, noting);
             }
+        } else if self.has_rerouting_chain {
+            table.base("last_input", ChainKind::Filter, Hook::Input, priority::LAST, rules![self.disarm_saved_mark()]);
         }
+    }
+
+    /// Returns the rule for a firewall that saves the fwmark of a segment for the proxy, and restores it to the proxy's own. While a
+    /// flush has deleted these rules, that mark would route them back into this host, which would then reset the proxy's socket.
+    fn disarm_saved_mark(&self) -> Rule {
+        rule(
+            [self.is_remembered(), self.has_connection_mark(self.mask.established())],
+            [self.mark_connection(self.mask.carried())],
+            "give the firewall a mark to restore that no policy rule matches",
+        )
     }
 
     /// Without labels, a shaper may overwrite the priority too. The way of a packet then shows that its flow is carried.

@@ -299,6 +299,8 @@ pub struct Ruleset {
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// Whether a firewall can reroute the packets of this host by restoring their connection's mark.
+    pub has_rerouting_chain: bool,
     /// Whether rules can give labels to tracked connections.
     pub has_labels: bool,
     /// Whether this host is the target of a service.
@@ -351,6 +353,7 @@ impl Default for Ruleset {
             tcp_as_packets: BTreeSet::new(),
             has_tftp_helper: false,
             has_flowtable: false,
+            has_rerouting_chain: false,
             has_labels: false,
             is_target: false,
             can_count: false,

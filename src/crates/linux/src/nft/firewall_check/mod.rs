@@ -43,7 +43,7 @@ pub(crate) fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, Ker
 }
 
 pub(crate) fn check_readable() -> Result<(), KernelError> {
-    if legacy_iptables::has_filter_table() {
+    if legacy_iptables::has_table("filter") {
         return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
     }
     Ok(())
@@ -77,6 +77,25 @@ pub(crate) fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, Ker
         }
     }
     Ok(found)
+}
+
+/// Remembers for one generation of nftables whether another program has a chain of the type `route`. A firewall can have thousands
+/// of chains, which are too many to list at each poll.
+#[derive(Default)]
+pub(crate) struct Rerouting(Option<(u32, bool)>);
+
+impl Rerouting {
+    pub(crate) fn has_chain(&mut self, netlink: &Netlink) -> Result<bool, KernelError> {
+        let dump: Dump<'_> = &|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter));
+        let generation = content::generation(netlink)?;
+        let has_chain = match self.0 {
+            Some((known, has_chain)) if known == generation => has_chain,
+            _ => !ruleset::read_bases(dump, &["route"])?.is_empty(),
+        };
+
+        self.0 = Some((generation, has_chain));
+        Ok(has_chain || legacy_iptables::has_table("mangle"))
+    }
 }
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.

@@ -623,6 +623,10 @@ impl Kernel for FakeKernel {
         Box::pin(async { Ok(false) })
     }
 
+    fn has_rerouting_chain(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        Box::pin(async { Ok(false) })
+    }
+
     fn has_conntrack_netlink(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
     }
