@@ -4,9 +4,11 @@
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod key;
 
 use arctic_transport::noise::TAG_BYTES;
-use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, CHACHA20_POLY1305};
+use key::{Context, Key};
 use rustls::{
     ConnectionTrafficSecrets, ExtractedSecrets, client::ClientConnectionData, crypto::cipher, kernel::KernelConnection,
     server::ServerConnectionData,
@@ -36,7 +38,7 @@ pub(super) enum Secrets {
 }
 
 struct Direction {
-    key: LessSafeKey,
+    key: Key,
     iv: cipher::Iv,
     /// The sequence number of the next TLS record.
     number: u64,
@@ -50,12 +52,12 @@ impl Direction {
             ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
             _ => return Err(invalid("TLS negotiated a cipher that was not offered")),
         };
-        Ok(Self { key: LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(invalid)?), iv, number })
+        Ok(Self { key: Key::new(algorithm, key.as_ref()).map_err(invalid)?, iv, number })
     }
 
-    fn next_nonce(&mut self) -> Nonce {
+    fn next_context<'a>(&mut self, header: &'a [u8]) -> Context<'a> {
         self.number += 1;
-        Nonce::assume_unique_for_key(cipher::Nonce::new(&self.iv, self.number - 1).0)
+        Context { nonce: cipher::Nonce::new(&self.iv, self.number - 1).0, header }
     }
 }
 
@@ -122,12 +124,8 @@ impl Records {
         let [high, low] = (length as u16).to_be_bytes();
         let header = [DATA, 3, 3, high, low];
         record[..HEADER_BYTES].copy_from_slice(&header);
-        let (text, rest) = record[HEADER_BYTES..].split_at_mut(content.len());
-        let nonce = self.sealing.next_nonce();
-        self.sealing
-            .key
-            .seal_out_of_place_scatter(nonce, Aad::from(header), content, text, &[kind], rest)
-            .map_err(invalid)
+        let context = self.sealing.next_context(&header);
+        self.sealing.key.seal(context, content, kind, &mut record[HEADER_BYTES..]).map_err(invalid)
     }
 
     /// Returns whether the peer has sent close_notify.
@@ -177,8 +175,8 @@ impl Records {
         let (header, sealed) = record.split_at(HEADER_BYTES);
         let (text, tag) = sealed.split_at(sealed.len() - TAG_BYTES);
         let plain = out.get_mut(..text.len()).ok_or(io::ErrorKind::OutOfMemory)?;
-        let nonce = self.opening.next_nonce();
-        let opened = self.opening.key.open_separate_gather(nonce, Aad::from(header), text, tag, plain);
+        let context = self.opening.next_context(header);
+        let opened = self.opening.key.open(context, text, tag, plain);
         opened.map_err(|_| invalid(rustls::Error::DecryptError))?;
         // Zero padding may follow the content type.
         let length = plain
