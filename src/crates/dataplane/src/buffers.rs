@@ -6,7 +6,7 @@ use std::{cell::RefCell, thread::LocalKey};
 /// The maximum size of one read from a socket.
 pub(crate) const READ_BYTES: usize = 128 << 10;
 /// The size of a scratch buffer: one read, plus a TLS record left over from an earlier read or the overhead of encryption.
-const SCRATCH_BYTES: usize = READ_BYTES + (20 << 10);
+pub(crate) const SCRATCH_BYTES: usize = READ_BYTES + (20 << 10);
 const PAGE_BYTES: usize = 4096;
 /// The receive buffer size in bytes that a flow's sockets get without drawing on the memory budget that all flows share.
 pub(crate) const WINDOW_MIN_BYTES: usize = 64 << 10;

@@ -43,6 +43,7 @@ mod output;
 mod permits;
 mod platform;
 mod proxy;
+mod recycled;
 mod session;
 mod shaper;
 mod snapshots;

@@ -74,7 +74,7 @@ fn run(input: &[u8]) -> usize {
             }
             ARRIVING => _ = parse(body).map(|segment| connection.handle_arriving(now, &segment, None, out)),
             OPENING => _ = connection.start_feeding(now, body),
-            RECORDS if connection.handle_stream(now, body).is_ok() => {}
+            RECORDS if connection.handle_stream(now, body.to_vec().into()).is_ok() => {}
             RECORDS | STREAM_ENDS => connection.stop_feeding(now, out),
             PROGRESS => connection.handle_progress(now, body),
             WAIT => {

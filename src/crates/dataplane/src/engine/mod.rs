@@ -137,6 +137,7 @@ impl Engine {
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_background(exit.connections.clone().run());
         lifecycle.spawn_background(arctic_linux::heap::keep_trimmed());
+        lifecycle.spawn_background(crate::recycled::free_spares());
         lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
         if let Some(intercept) = intercept {
             let answers = synack::listen(config.own_mark, &config.findings);

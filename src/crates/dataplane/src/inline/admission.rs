@@ -303,7 +303,7 @@ impl Running {
             Effect::Release(mut frame) => self.release(&mut frame),
             Effect::Carry(mut frame) => {
                 let mut deferred = vec![];
-                if let Some(leaving) = self.follow_leaving(out, &frame, &mut deferred) {
+                if let Some(leaving) = self.follow_leaving(out, &frame, None, &mut deferred) {
                     self.send_frame(out, &mut frame, leaving);
                 }
                 self.send_deferred(out, &mut deferred);

@@ -24,7 +24,7 @@ use arctic_transport::inline::{
     early_acks::{Conditions, Connection, OPENING_BYTES, Violation},
     segment::{Head, RST, Seq},
 };
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use std::{
     future::poll_fn,
     io,
@@ -267,10 +267,16 @@ impl Incoming {
     /// Reads once. Is ready if that has brought anything.
     fn poll_read(&mut self, cx: &mut Context<'_>, now: Mono, connection: &mut Connection) -> Poll<io::Result<()>> {
         let allowed = ready!(poll_quotas(self.quota.as_mut_slice(), cx));
-        let buffer = connection.stream_buffer().ok_or(io::ErrorKind::NotConnected)?;
-        let bytes = ready!(poll_read(&self.stream, cx, allowed.min(buffer.capacity() - buffer.len()), buffer))?;
+        let shared = self.stream.read_shared(allowed);
+        let bytes = if shared.is_empty() {
+            let buffer = connection.stream_buffer().ok_or(io::ErrorKind::NotConnected)?;
+            ready!(poll_read(&self.stream, cx, allowed.min(buffer.capacity() - buffer.len()), buffer))?
+        } else {
+            shared.len()
+        };
+
         self.quota.iter_mut().for_each(|quota| quota.consume(bytes));
-        Poll::Ready(connection.handle_stream(now, &[]).map_err(io::Error::other))
+        Poll::Ready(connection.handle_stream(now, shared).map_err(io::Error::other))
     }
 
     fn write_progress(&mut self, cx: &mut Context<'_>, connection: &mut Connection) -> io::Result<()> {
@@ -303,6 +309,7 @@ impl Task {
             lock(&running.connections.busy).remove(&followed.route.ends);
         }
         let due = state.connection.poll_timeout();
+        state.rests_until = due.filter(|_| state.connection.awaits_stream());
         let leaving = running.leaving_of(&followed, &state, doubt);
         drop(state);
 
@@ -360,10 +367,10 @@ impl Task {
     }
 
     fn start_feeding(&mut self, now: Mono, mut incoming: Box<Incoming>, connection: &mut Connection) {
-        let early = std::mem::take(&mut incoming.early);
-        let (opening, records) = early.split_at(OPENING_BYTES);
+        let mut records = Bytes::from(std::mem::take(&mut incoming.early));
+        let opening = records.split_to(OPENING_BYTES);
         incoming.quota.iter_mut().for_each(|quota| quota.consume(records.len()));
-        let started = connection.start_feeding(now, opening).and_then(|()| connection.handle_stream(now, records));
+        let started = connection.start_feeding(now, &opening).and_then(|()| connection.handle_stream(now, records));
         self.incoming = started.inspect_err(|violation| self.refuse(violation)).is_ok().then_some(incoming);
     }
 

@@ -66,6 +66,8 @@ pub(super) struct State {
     pub pin: Pin,
     /// The task that drives the connection, while it has a pin.
     pub task: Option<Waker>,
+    /// The timeout for which that task has set its timer, if it otherwise waits only for the peer's stream.
+    pub rests_until: Option<Mono>,
     /// A stream that the peer has opened, until the task takes it.
     pub incoming: Option<Box<Incoming>>,
 }
@@ -106,6 +108,7 @@ impl Connections {
             has_had_burst: false,
             pin: Pin::Free,
             task: None,
+            rests_until: None,
             incoming: None,
         };
         let followed = Arc::new(Followed { route, state: Mutex::new(state) });
@@ -160,7 +163,13 @@ impl State {
         self.task.is_some() || now < self.trusted_until
     }
 
-    /// Charges the held segments to the budget. The stream of a burst has a second copy of the small ones.
+    /// Returns whether the task has no reason to run, as after most of a receiver's ACKs.
+    pub(super) fn can_rest(&self) -> bool {
+        let is_timer_right = |until: Mono| self.connection.poll_timeout().is_some_and(|due| due >= until);
+        self.connection.awaits_stream() && self.rests_until.is_some_and(is_timer_right)
+    }
+
+    /// Charges the held segments to the budget. The stream has a second copy of the small ones, and a large one may not fill its buffer.
     pub(super) fn charge(&mut self) {
         self.memory.set_backlog(2 * self.connection.held_bytes());
     }

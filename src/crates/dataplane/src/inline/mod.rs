@@ -31,6 +31,7 @@ use arctic_host::{
 };
 use arctic_transport::{datagrams::Received, inline::early_acks::Connection};
 use connections::{Connections, Followed, Route};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use packets::Packets;
 use plans::Control;
 use std::{
@@ -212,8 +213,8 @@ impl Inline {
             let working = async {
                 tokio::select! {
                     biased;
-                    () = running.control(&plans) => {}
-                    never = running.serve_gate() => match never {},
+                    () = when_woken(running.control(&plans)) => {}
+                    never = when_woken(running.serve_gate()) => match never {},
                     never = running.carry(admitted) => match never {},
                 }
             };
@@ -222,7 +223,7 @@ impl Inline {
             drop(plans);
         };
         // The kernel's state is not touched again until the last change has been completed.
-        tokio::join!(serving, running.keep_applied(planned));
+        tokio::join!(serving, when_woken(running.keep_applied(planned)));
         *lock(&self.running) = None;
         // A stream would keep its session, and so a draining process.
         running.streams.clear();
@@ -242,6 +243,11 @@ impl Inline {
             running.remove().await;
         }
     }
+}
+
+/// Polls `work` only when it has been woken itself, and not with each packet that wakes its task.
+async fn when_woken<T>(work: impl Future<Output = T>) -> T {
+    FuturesUnordered::from_iter([work]).next().await.expect("the set has one future")
 }
 
 impl Running {

@@ -4,10 +4,12 @@ use super::{
     Running,
     connections::Route,
     flows::{Flows, Placed, Seen, Sighting, TcpWay},
+    segments::Deferred,
 };
 use crate::{
     output::{Output, with_output},
     proxy::Source,
+    recycled::{FRAMES, Recycled},
     session::{Batch, Treatment},
     shaper::{FlowId, RateLimiter},
     stats::Refusal,
@@ -26,7 +28,7 @@ use arctic_transport::{
     inline::nat::translate,
     iptun::{
         TunnelRefusal,
-        offload::{FRAME_MAX_BYTES, GsoSegments, vouch_for_checksums},
+        offload::{GsoSegments, vouch_for_checksums},
         packet::{End, Header, Role},
     },
 };
@@ -228,7 +230,7 @@ impl Packets {
 impl Running {
     /// Reads the wire, and sends the packets that the bandwidth limits release.
     pub(super) async fn carry(self: &Arc<Self>, mut admitted: mpsc::UnboundedReceiver<QueuedPacket>) -> Infallible {
-        let mut frame = vec![0; FRAME_MAX_BYTES];
+        let mut frame = FRAMES.take();
         loop {
             tokio::select! {
                 biased;
@@ -246,21 +248,42 @@ impl Running {
     }
 
     /// Handles the captured packets. It is ready if it has handled a whole batch, so that there may be more.
-    fn poll_batch(self: &Arc<Self>, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<()> {
+    fn poll_batch(self: &Arc<Self>, cx: &mut Context<'_>, buffer: &mut Recycled) -> Poll<()> {
         self.with_output(|out| {
             let mut deferred = vec![];
             let mut count = 0;
             while count < BATCH_PACKETS
-                && let Poll::Ready(length) = self.wire.poll_read(cx, frame)
+                && let Poll::Ready(length) = self.wire.poll_read(cx, buffer.as_mut())
             {
-                let frame = &mut frame[..length];
-                let is_admitted = self.admit_leaving(out, frame);
-                let leaving = is_admitted.then(|| self.follow_leaving(out, frame, &mut deferred)).flatten();
-                count += leaving.map_or(0, |leaving| self.send_frame(out, frame, leaving)).max(1);
+                count += self.handle_frame(out, buffer, length, &mut deferred).unwrap_or(0).max(1);
             }
             self.send_deferred(out, &mut deferred);
             if count < BATCH_PACKETS { Poll::Pending } else { Poll::Ready(()) }
         })
+    }
+
+    /// Handles the captured frame at the start of a buffer. Returns the number of its packets, if it has been sent as such.
+    fn handle_frame(
+        self: &Arc<Self>,
+        out: &mut Output<'_>,
+        buffer: &mut Recycled,
+        length: usize,
+        deferred: &mut Vec<Deferred>,
+    ) -> Option<usize> {
+        if !self.admit_leaving(out, &mut buffer.as_mut()[..length]) {
+            return None;
+        }
+
+        // A burst probably takes this frame, and then keeps its buffer.
+        if buffer.is_worth_sharing(length) && !lock(&self.connections.busy).is_empty() {
+            let frame = std::mem::replace(buffer, FRAMES.take()).share(length);
+            let leaving = self.follow_leaving(out, &frame, Some(&frame), deferred)?;
+            return Some(self.send_frame(out, &mut frame.to_vec(), leaving));
+        }
+
+        let frame = &mut buffer.as_mut()[..length];
+        let leaving = self.follow_leaving(out, frame, None, deferred)?;
+        Some(self.send_frame(out, frame, leaving))
     }
 
     /// Runs `work`, and then writes and sends the packets that it has let pass.

@@ -25,6 +25,7 @@ use arctic_transport::{
         packet::{Header, Role},
     },
 };
+use bytes::Bytes;
 use std::{net::SocketAddr, sync::Arc};
 
 /// A segment with this much data may be the start of a burst.
@@ -50,16 +51,17 @@ fn way_of(state: &State, tag: Tag) -> TcpWay {
 }
 
 impl Running {
-    /// Handles a frame from the wire, and returns how to send it now, if at all.
+    /// Handles a frame from the wire, and returns how to send it now, if at all. A burst may keep the `buffer` that contains it.
     pub(super) fn follow_leaving(
         self: &Arc<Self>,
         out: &mut Output<'_>,
         frame: &[u8],
+        buffer: Option<&Bytes>,
         deferred: &mut Vec<Deferred>,
     ) -> Option<Leaving> {
         let parsed = Offload::of(frame).and_then(|(offload, packet)| {
             let header = Header::parse(packet).ok()?;
-            Some((Segment::parse(packet, &header, offload)?, ends_of(packet, &header)?, header))
+            Some((Segment { buffer, ..Segment::parse(packet, &header, offload)? }, ends_of(packet, &header)?, header))
         });
         let Some((segment, [local, remote], header)) = parsed else { return Some(Leaving::default()) };
 
@@ -200,7 +202,7 @@ impl Running {
 
         state.seen_at = out.now;
         state.charge();
-        if state.task.is_some() || state.connection.pin() != Pin::Free {
+        if (state.task.is_some() || state.connection.pin() != Pin::Free) && !state.can_rest() {
             self.wake(followed, &mut state);
         }
         let leaving = self.leaving_of(followed, &state, doubt);

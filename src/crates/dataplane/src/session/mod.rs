@@ -27,6 +27,7 @@ mod inside_tcp;
 mod other_traffic;
 mod peers;
 mod probes;
+mod read_batching;
 mod remembered;
 mod stream;
 mod subflow;

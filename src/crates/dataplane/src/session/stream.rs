@@ -137,6 +137,13 @@ impl KcpStream {
         self.view.poll_read(cx, wanted, out)
     }
 
+    /// Returns at most `wanted` of the next bytes if they need no copy, and otherwise none.
+    pub(crate) fn read_shared(&self, wanted: usize) -> Bytes {
+        self.view
+            .with_session(|session| session.read_shared(self.view.driver.now(), self.view.stream, wanted))
+            .unwrap_or_default()
+    }
+
     /// Writes the start of bytes that the caller keeps anyway, so that the stream need not copy them.
     pub(crate) fn poll_send_shared(&self, cx: &mut Context<'_>, data: &Bytes) -> Poll<io::Result<usize>> {
         self.view.poll_write(cx, |session, stream| session.write_shared(stream, data))

@@ -1,9 +1,10 @@
 //! Drives one end of a [`Subflow`] with a TLS connection and a timer. The task that copies the flow takes no part in it,
 //! and goes on reading and writing its kcp stream.
 
-use super::Driver;
+use super::{Driver, read_batching::ReadBatching};
 use crate::{
     buffers::{READ_BYTES, with_plain},
+    recycled::READS,
     stream::Carrier,
     tcp::TlsStream,
 };
@@ -93,7 +94,13 @@ impl Driver {
     /// Returns `None` if the stream has ended, has a subflow already, or may not have one.
     pub(crate) fn open_subflow(self: &Arc<Self>, session: Handle, stream: StreamId) -> Option<OpenSubflow> {
         let subflow = self.with_peer(|peer| Subflow::open(self.now(), peer.multiplexer(session)?, stream))?;
-        Some(OpenSubflow { driver: self.clone(), session, stream, subflow: Some(subflow) })
+        Some(OpenSubflow {
+            driver: self.clone(),
+            session,
+            stream,
+            subflow: Some(subflow),
+            batching: ReadBatching::default(),
+        })
     }
 
     /// Like [`Self::open_subflow`], for the stream that the peer has opened with this ticket.
@@ -113,6 +120,7 @@ pub(crate) struct OpenSubflow {
     stream: StreamId,
     /// It is `None` only during the drop.
     subflow: Option<Subflow>,
+    batching: ReadBatching,
 }
 
 impl OpenSubflow {
@@ -165,6 +173,7 @@ impl OpenSubflow {
             if !goes_on(SubflowBytes { acknowledged, received: total.received - reported.received }) {
                 return Err(SubflowStop::Unwanted);
             }
+            self.batching.follow_rate(connection.tcp(), total.received - reported.received, CHECK_INTERVAL);
             reported = total;
 
             let unsent = (UNSENT_MIN_BYTES as u64 + acknowledged / UNSENT_DIVISOR).min(WAN_UNSENT_BYTES.into());
@@ -195,6 +204,8 @@ impl OpenSubflow {
             }
         }
 
+        self.batching.poll(cx, connection.tcp());
+
         let ack_delay = self.with(cx.waker(), |subflow, now, session| {
             subflow.check(now, session).map(|()| subflow.poll_timeout().map(|due| due - now))
         })??;
@@ -210,14 +221,22 @@ impl OpenSubflow {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, connection: &mut TlsStream) -> Poll<Result<(), SubflowStop>> {
-        with_plain(|plain| {
-            let length = ready!(connection.poll_receive(cx, READ_BYTES, plain))?;
-            if length == 0 {
-                return Poll::Ready(Err(SubflowStop::Closed));
-            }
-            self.with(cx.waker(), |subflow, now, session| subflow.handle_bytes(now, session, &plain[..length]))??;
-            Poll::Ready(Ok(()))
-        })
+        let mut buffer = READS.take();
+        let length = ready!(connection.poll_receive(cx, READ_BYTES, buffer.as_mut()))?;
+        if length == 0 {
+            return Poll::Ready(Err(SubflowStop::Closed));
+        }
+        self.batching.note_read();
+
+        if buffer.is_worth_sharing(length) {
+            let bytes = buffer.share(length);
+            self.with(cx.waker(), |subflow, now, session| subflow.handle_shared(now, session, &bytes))??;
+        } else {
+            self.with(cx.waker(), |subflow, now, session| {
+                subflow.handle_bytes(now, session, &buffer.as_ref()[..length])
+            })??;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, connection: &mut TlsStream) -> Poll<Result<(), SubflowStop>> {

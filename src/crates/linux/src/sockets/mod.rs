@@ -18,7 +18,7 @@ pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered
 pub use memory::memory_bytes;
 pub use queues::{
     acknowledged_bytes, bound_arrivals, has_peer_ended, is_peer_window_full, out_of_order_memory, set_keepalive_time,
-    set_unsent_max, set_window, unacknowledged_bytes, undelivered_bytes, unread_bytes, unsent_bytes,
+    set_readable_from, set_unsent_max, set_window, unacknowledged_bytes, undelivered_bytes, unread_bytes, unsent_bytes,
 };
 pub use usage::usage_collector;
 

@@ -94,6 +94,11 @@ pub fn set_unsent_max(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     SockRef::from(stream).set_tcp_notsent_lowat(bytes as u32)
 }
 
+/// Makes a connection count as readable only once so many bytes are waiting, or its buffer is nearly full.
+pub fn set_readable_from(stream: &TcpStream, bytes: usize) -> io::Result<()> {
+    super::set_option(stream, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes as libc::c_int)
+}
+
 /// Sets how long a connection may be idle before the first keepalive probe.
 pub fn set_keepalive_time(stream: &TcpStream, silence: Duration) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(silence))

@@ -5,7 +5,7 @@ use crate::iptun::{
     packet::{Header, Part, tos_of},
 };
 use arctic_core::wire::ip::{TCP, checksum, fold, sum_of};
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use std::{
     net::{IpAddr, SocketAddr},
     ops::{Add, Sub},
@@ -116,11 +116,13 @@ pub struct Segment<'a> {
     /// The end of its first SACK block.
     pub sacked_until: Option<Seq>,
     pub data: &'a [u8],
+    /// The buffer that contains the data, if a burst may keep that instead of a copy.
+    pub buffer: Option<&'a Bytes>,
 }
 
 impl<'a> Segment<'a> {
     pub fn new(head: Head, data: &'a [u8]) -> Self {
-        Self { head, announced: Announced::default(), is_unusual: false, sacked_until: None, data }
+        Self { head, announced: Announced::default(), is_unusual: false, sacked_until: None, data, buffer: None }
     }
 
     /// Returns `None` for another protocol, and for a segment that its receiver would discard as damaged.

@@ -165,6 +165,11 @@ impl Multiplexer {
         self.streams.read(now, id, max, self.spaces.window_round_trip(now), out)
     }
 
+    /// Like [`Self::read`], for bytes that a subflow has shared. It returns none if the next ones would need a copy.
+    pub fn read_shared(&mut self, now: Mono, id: StreamId, max: usize) -> Bytes {
+        self.streams.read_shared(now, id, max, self.spaces.window_round_trip(now))
+    }
+
     pub fn round_trip(&self) -> Duration {
         self.spaces.quickest().map_or(paths::INITIAL_RTT, Space::round_trip)
     }
@@ -270,7 +275,7 @@ impl Multiplexer {
                 self.last_data = Some(now);
                 self.spaces[path].presence.count(uplink_load::Direction::In, data.len());
                 self.spaces[path].last_stream_data = Some(now);
-                self.streams.on_data(now, *stream, *offset, *end, data, !self.spaces.is_single());
+                self.streams.on_data(now, *stream, *offset, *end, Offered::Slice(data), !self.spaces.is_single());
             }
         }
     }

@@ -100,10 +100,16 @@ impl SendBuffer {
         work(&back[from.max(split) - split..to.max(split) - split]);
     }
 
-    /// Returns the large shared pieces with which a range begins.
+    /// Returns the shared pieces with which a range begins. If possible, they end with a whole large one, because the
+    /// receiver must copy a writer's message that is split.
     pub(super) fn share(&self, range: Range<usize>) -> Vec<Bytes> {
-        let parts = self.shared.iter().flat_map(|shared| shared.parts(range.clone()));
-        parts.take_while(|(_, part)| part.len() >= SHARED_MIN_BYTES).map(|(piece, part)| piece.slice(part)).collect()
+        let mut parts = Vec::from_iter(self.shared.iter().flat_map(|shared| shared.parts(range.clone())));
+        let is_good_end =
+            |(piece, part): &(&Bytes, Range<usize>)| piece.len() >= SHARED_MIN_BYTES && part.end == piece.len();
+        if let Some(last) = parts.iter().rposition(is_good_end) {
+            parts.truncate(last + 1);
+        }
+        parts.into_iter().map(|(piece, part)| piece.slice(part)).collect()
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 use arctic_core::model::{Mono, TrafficClass};
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -106,7 +106,9 @@ impl Streams {
             stream.writer_blocked = true;
             return Progress::Blocked;
         }
-        let taken = room.min(offered.bytes().len());
+        // A subflow keeps shared bytes together, and they take no further memory.
+        let is_whole = stream.sending.has_subflow && matches!(offered, Offered::Shared(_));
+        let taken = if is_whole { offered.bytes().len() } else { room.min(offered.bytes().len()) };
         stream.sending.write(offered, taken, &mut self.spare);
         self.queue(id);
         Progress::Moved(taken)
@@ -141,6 +143,13 @@ impl Streams {
             None if stream.is_reset() => Progress::Reset { untouched: stream.sending.is_untouched() },
             None => Progress::Blocked,
         }
+    }
+
+    /// Takes at most `max` of the next bytes, if they need no copy.
+    pub(crate) fn read_shared(&mut self, now: Mono, id: StreamId, max: usize, rtt: Duration) -> Bytes {
+        let piece = self.all.get_mut(&id).and_then(|stream| stream.receiving.read_shared(max));
+        // An empty read moves the window.
+        piece.inspect(|_| _ = self.read(now, id, 0, rtt, &mut Vec::new())).unwrap_or_default()
     }
 
     pub fn end(&mut self, id: StreamId, end: End) -> Progress {
@@ -329,9 +338,10 @@ impl Streams {
         id: StreamId,
         offset: u64,
         end: Option<End>,
-        data: &[u8],
+        offered: Offered<'_>,
         is_multipath: bool,
     ) {
+        let data = offered.bytes();
         self.open_if_new(now, id);
         let Some(stream) = self.all.get_mut(&id).filter(|stream| !stream.is_reset()) else { return };
         if !stream.receiving.permits(offset, data.len(), end) {
@@ -341,7 +351,9 @@ impl Streams {
         if is_multipath && offset + (data.len() as u64) < stream.receiving.received() {
             self.received_due.insert(id);
         }
-        if stream.receiving.take(offset, data, end, &mut self.spare) {
+        let is_shared =
+            matches!(offered, Offered::Shared(piece) if end.is_none() && stream.receiving.share(offset, piece));
+        if is_shared || stream.receiving.take(offset, data, end, &mut self.spare) {
             self.events.push_back(StreamEvent::Readable(id));
         }
     }

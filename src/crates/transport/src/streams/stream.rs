@@ -22,6 +22,8 @@ pub(crate) struct Spare(Vec<VecDeque<u8>>);
 
 /// A stream with this many unsent bytes probably has a writer that is waiting to write more.
 const BACKLOG_BYTES: usize = 32 << 10;
+/// The most received pieces that are kept in their subflow's buffers, which they may not fill. A slower reader gets copies.
+const SHARED_PIECES_MAX: usize = 12;
 const SPARE_MAX: usize = 2;
 const SPARE_MAX_BYTES: usize = 256 << 10;
 
@@ -40,7 +42,7 @@ impl Spare {
     }
 }
 
-/// What a writer offers to a stream.
+/// What a writer or the peer offers to a stream.
 #[derive(Clone, Copy)]
 pub(crate) enum Offered<'a> {
     Slice(&'a [u8]),
@@ -339,8 +341,9 @@ impl Sending {
 }
 
 pub(crate) struct Receiving {
-    /// The receive buffer of a kcp stream, from the first unread byte to the highest received byte. Gaps are filled
-    /// with zeros.
+    /// The first unread bytes, if a subflow has shared them.
+    shared: VecDeque<Bytes>,
+    /// The other unread bytes, up to the highest that has been received. Gaps are filled with zeros.
     buffer: VecDeque<u8>,
     /// The byte ranges of the stream that arrived out of order.
     pieces: RangeSet,
@@ -361,6 +364,7 @@ pub(crate) struct Receiving {
 impl Receiving {
     fn new(now: Mono, share: Share) -> Self {
         Self {
+            shared: VecDeque::new(),
             buffer: VecDeque::new(),
             pieces: RangeSet::default(),
             next: 0,
@@ -384,7 +388,7 @@ impl Receiving {
         let ends_once = match (self.end, end) {
             (Some((at, known)), Some(claimed)) => at == stop && known == claimed,
             (Some((at, _)), None) => stop <= at,
-            (None, Some(_)) => stop >= self.read + self.buffer.len() as u64,
+            (None, Some(_)) => stop >= self.buffer_start() + self.buffer.len() as u64,
             (None, None) => true,
         };
         ends_once && stop <= self.max_data && self.max_data <= NUMBER_MAX
@@ -393,6 +397,21 @@ impl Receiving {
     /// Returns whether data at `offset` must be dropped because too many out-of-order ranges are buffered.
     pub(crate) fn is_full(&self, offset: u64) -> bool {
         offset > self.next && self.pieces.len() >= PIECES_MAX
+    }
+
+    /// Returns the stream offset of the first byte in `buffer`.
+    fn buffer_start(&self) -> u64 {
+        self.read + self.shared.iter().map(|piece| piece.len() as u64).sum::<u64>()
+    }
+
+    /// Keeps a reference to the stream's next bytes, if no copied ones are waiting. Returns whether it has.
+    pub(crate) fn share(&mut self, offset: u64, piece: &Bytes) -> bool {
+        let fits = offset == self.next && self.buffer.is_empty() && self.shared.len() < SHARED_PIECES_MAX;
+        if fits {
+            self.shared.push_back(piece.clone());
+            self.next += piece.len() as u64;
+        }
+        fits
     }
 
     /// Stores the data of a STREAM frame, and returns whether there is anything new to read.
@@ -425,7 +444,7 @@ impl Receiving {
     /// Copies received bytes into a stream's reassembly buffer. They must lie within a single gap or after all buffered
     /// data.
     fn put(&mut self, offset: u64, data: &[u8]) {
-        let at = (offset - self.read) as usize;
+        let at = (offset - self.buffer_start()) as usize;
         if at >= self.buffer.len() {
             self.buffer.resize(at, 0);
             self.buffer.extend(data);
@@ -447,8 +466,27 @@ impl Receiving {
         self.end.is_some_and(|(at, _)| at == self.next)
     }
 
+    pub(crate) fn read_shared(&mut self, max: usize) -> Option<Bytes> {
+        let first = self.shared.front_mut()?;
+        let piece = first.split_to(max.min(first.len()));
+        self.shared.pop_front_if(|rest| rest.is_empty());
+        self.read += piece.len() as u64;
+        Some(piece)
+    }
+
     /// Moves at most `max` in-order bytes to `out`, and returns how many were moved.
     pub(crate) fn read(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
+        let mut moved = 0;
+        while moved < max
+            && let Some(piece) = self.read_shared(max - moved)
+        {
+            out.put_slice(&piece);
+            moved += piece.len();
+        }
+        moved + self.read_buffer(max - moved, out, spare)
+    }
+
+    fn read_buffer(&mut self, max: usize, out: &mut impl BufMut, spare: &mut Spare) -> usize {
         let n = ((self.next - self.read) as usize).min(max);
         let (front, back) = self.buffer.as_slices();
         let from_front = n.min(front.len());
@@ -495,7 +533,9 @@ impl Receiving {
 
     /// Returns whether a window update should be sent to the peer.
     pub(crate) fn wants_raise(&self) -> bool {
-        self.end.is_none() && self.read + self.window() >= self.max_data + self.window() / 8
+        // Beside a subflow, an update needs a packet of its own, and that an ACK.
+        let step = self.window() / if self.keeps_buffer { 3 } else { 8 };
+        self.end.is_none() && self.read + self.window() >= self.max_data + step
     }
 
     pub(crate) fn raise(&mut self) {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::inline::segment::{ACK, DATA_MAX_BYTES, FIN, Head, Segment, Seq};
 use arctic_core::model::Mono;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use std::{collections::VecDeque, time::Duration};
 
 /// The stream is read only while less than this waits for the window. The rest stays in the stream, whose flow control holds it.
@@ -31,7 +31,7 @@ const SMALL_PACKET_DATA_BYTES: u16 = 1024;
 const RESET_CONFIRMED_AFTER: Duration = Duration::from_millis(200);
 /// Progress is reported after this delay, or as soon as it is this large.
 const REPORT_DELAY: Duration = Duration::from_millis(10);
-const REPORT_BYTES: usize = 512 << 10;
+const REPORT_BYTES: usize = 2 << 20;
 
 pub(super) struct Feeding {
     /// The start of a record whose rest has not arrived.
@@ -115,10 +115,22 @@ impl Feeding {
         &mut self.arrived
     }
 
-    pub(super) fn handle_stream(&mut self, now: Mono, bytes: &[u8], view: &mut View) -> Result<(), Violation> {
-        self.arrived.extend_from_slice(bytes);
+    /// Returns the next whole record of the buffer and of the `bytes` that follow it. Only one that spans both is copied.
+    fn next_record(&mut self, bytes: &mut Bytes) -> Option<Record> {
+        loop {
+            let whole =
+                if self.arrived.is_empty() { Record::split_from(bytes) } else { Record::split_from(&mut self.arrived) };
+            if whole.is_some() || bytes.is_empty() {
+                return whole;
+            }
+            let missing = Record::missing_bytes(&self.arrived).min(bytes.len());
+            self.buffer().extend_from_slice(&bytes.split_to(missing));
+        }
+    }
+
+    pub(super) fn handle_stream(&mut self, now: Mono, mut bytes: Bytes, view: &mut View) -> Result<(), Violation> {
         self.arrived_at = now;
-        while let Some(record) = Record::split_from(&mut self.arrived) {
+        while let Some(record) = self.next_record(&mut bytes) {
             // The receiver may have acknowledged a part of the first record.
             let is_first = !std::mem::replace(&mut self.has_begun, true);
             let follows =
@@ -203,6 +215,10 @@ impl Feeding {
         self.flight_max = (self.fed.beyond(ack) / 2).max(FLIGHT_MIN_BYTES);
         self.recovery_end = Some(self.fed);
         self.fed = ack;
+    }
+
+    pub(super) fn has_fed_all(&self) -> bool {
+        !self.end.is_after(self.fed) && self.wants_more()
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Mono> {

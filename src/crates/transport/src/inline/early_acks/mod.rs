@@ -497,7 +497,7 @@ impl Connection {
     }
 
     /// Handles what has been added to the buffer, and then these further bytes of the stream.
-    pub fn handle_stream(&mut self, now: Mono, bytes: &[u8]) -> Result<(), Violation> {
+    pub fn handle_stream(&mut self, now: Mono, bytes: Bytes) -> Result<(), Violation> {
         self.feeding.as_mut().map_or(Ok(()), |feeding| feeding.handle_stream(now, bytes, &mut self.view))
     }
 
@@ -525,6 +525,11 @@ impl Connection {
     pub fn poll_timeout(&self) -> Option<Mono> {
         let resetting = self.resetting.as_ref().map(|resetting| resetting.poll_timeout());
         resetting.or_else(|| self.feeding.as_ref()?.poll_timeout())
+    }
+
+    /// Returns whether the connection only feeds, and has nothing to do until its stream brings more or its timeout is due.
+    pub fn awaits_stream(&self) -> bool {
+        self.burst().is_none() && self.resetting.is_none() && self.feeding.as_deref().is_some_and(Feeding::has_fed_all)
     }
 
     /// Sends what is due. Returns an error once, when the connection gives up acknowledged bytes.

@@ -147,7 +147,7 @@ impl Sending {
     /// Starts over with all that is held, for a new stream.
     pub(super) fn restart_stream(&mut self, view: &View) {
         let opening = Opening { has_stamps: view.has_stamps, sender: view.local, receiver: view.remote };
-        let records = self.held.records.iter().map(|record| record.encoded.clone());
+        let records = self.held.records.iter().flat_map(Record::encoded);
         self.outbox = [opening.encode()].into_iter().chain(records).collect();
         self.outbox_bytes = self.outbox.iter().map(Bytes::len).sum();
         self.partial_progress.clear();
@@ -173,8 +173,7 @@ impl Sending {
         let is_in_window = !(segment.head.seq + segment.data.len()).is_after(self.widest_edge);
         let record = if is_in_window && !self.has_finished { self.held.take(now, segment) } else { None };
         if let Some(record) = record {
-            self.outbox_bytes += record.encoded.len();
-            self.outbox.push_back(record.encoded.clone());
+            self.outbox.extend(record.encoded().inspect(|piece| self.outbox_bytes += piece.len()));
             self.tally.0 += segment.data.len();
             self.has_finished = segment.head.has(FIN);
         } else if segment.end() == self.held.end && self.has_finished {

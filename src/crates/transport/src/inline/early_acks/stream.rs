@@ -8,7 +8,7 @@
 
 use super::view::End;
 use crate::inline::segment::{FIN, Head, PSH, Segment, Seq, Stamps, URG};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 
 /// The flags that belong to a segment's data.
 const DATA_FLAGS: u8 = FIN | PSH | URG;
@@ -57,7 +57,9 @@ impl Opening {
 #[derive(Clone)]
 pub(super) struct Record {
     pub head: Head,
-    pub encoded: Bytes,
+    /// The encoded head, followed by the data unless that is in `shared`.
+    start: Bytes,
+    shared: Bytes,
 }
 
 impl Record {
@@ -65,8 +67,11 @@ impl Record {
     /// What a record takes in its queues and its allocation, besides its bytes.
     const OVERHEAD_BYTES: usize = 128;
 
-    pub(super) fn of(Segment { head, data, .. }: &Segment<'_>) -> Self {
-        let mut out = Vec::with_capacity(Self::HEAD_BYTES + data.len());
+    pub(super) fn of(Segment { head, data, buffer, .. }: &Segment<'_>) -> Self {
+        let shared = buffer.map(|buffer| buffer.slice_ref(data)).unwrap_or_default();
+        let copied = &data[shared.len()..];
+
+        let mut out = Vec::with_capacity(Self::HEAD_BYTES + copied.len());
         out.put_u16(data.len() as u16);
         out.put_u32(head.seq.0);
         out.put_u8(head.flags);
@@ -74,8 +79,13 @@ impl Record {
         out.put_u32(head.stamps.unwrap_or_default().own.0);
         out.extend([head.tos, head.hop_limit]);
         out.put_u16(head.packet_data_max);
-        out.put_slice(data);
-        Self::decode(out.into())
+        out.put_slice(copied);
+        Self { shared, ..Self::decode(out.into()) }
+    }
+
+    /// Returns the record's bytes in the stream.
+    pub(super) fn encoded(&self) -> impl Iterator<Item = Bytes> {
+        [&self.start, &self.shared].into_iter().filter(|piece| !piece.is_empty()).cloned()
     }
 
     /// Returns how much follows the start of a record, up to the end of the next record's head.
@@ -84,10 +94,15 @@ impl Record {
         (2 * Self::HEAD_BYTES + data_bytes).saturating_sub(start.len())
     }
 
-    /// Removes the first record from what has arrived, if that is complete.
-    pub(super) fn split_from(arrived: &mut BytesMut) -> Option<Self> {
-        let bytes = Self::HEAD_BYTES + usize::from(u16::from_be_bytes(*arrived.first_chunk()?));
-        (arrived.len() >= bytes).then(|| Self::decode(arrived.split_to(bytes).freeze()))
+    /// Returns how much the start of a record lacks, as far as that shows it.
+    pub(super) fn missing_bytes(start: &[u8]) -> usize {
+        Self::bytes_after(start).saturating_sub(Self::HEAD_BYTES)
+    }
+
+    /// Removes the first record from what has arrived, if that is complete. Both kinds of buffer give it up without a copy.
+    pub(super) fn split_from(arrived: &mut impl Buf) -> Option<Self> {
+        let bytes = Self::HEAD_BYTES + usize::from(u16::from_be_bytes(*arrived.chunk().first_chunk()?));
+        (arrived.remaining() >= bytes).then(|| Self::decode(arrived.copy_to_bytes(bytes)))
     }
 
     fn decode(encoded: Bytes) -> Self {
@@ -102,16 +117,16 @@ impl Record {
             packet_data_max: fields.get_u16(),
             ..Head::default()
         };
-        Self { head, encoded }
+        Self { head, start: encoded, shared: Bytes::new() }
     }
 
     pub(super) fn data(&self) -> &[u8] {
-        &self.encoded[Self::HEAD_BYTES..]
+        if self.shared.is_empty() { &self.start[Self::HEAD_BYTES..] } else { &self.shared }
     }
 
     /// Returns the memory that the record takes.
     pub(super) fn cost(&self) -> usize {
-        self.encoded.len() + Self::OVERHEAD_BYTES
+        self.start.len() + self.shared.len() + Self::OVERHEAD_BYTES
     }
 
     pub(super) fn stamp(&self) -> Seq {

@@ -17,7 +17,7 @@ mod tests;
 
 use super::{
     StreamEvent, Streams, WINDOW_MAX_BYTES,
-    stream::{Sending, Stream, StreamRange},
+    stream::{Offered, Sending, Stream, StreamRange},
 };
 use crate::{
     multiplexer::{Multiplexer, Violation},
@@ -30,7 +30,7 @@ use std::{num::NonZeroU64, ops::Range, time::Duration};
 const HEAD_BYTES: usize = 20;
 /// Received data is acknowledged after this time, or as soon as `ACK_BYTES` have arrived.
 const ACK_DELAY: Duration = Duration::from_millis(20);
-const ACK_BYTES: u64 = 512 << 10;
+const ACK_BYTES: u64 = 2 << 20;
 /// A subflow has failed if its data gets no acknowledgement for this time and `STALL_ROUND_TRIPS` RTTs. That leaves TCP
 /// time for several retransmission timeouts.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -257,13 +257,29 @@ impl Subflow {
     }
 
     /// Handles the next bytes that have arrived on the connection.
-    pub fn handle_bytes(&mut self, now: Mono, session: &mut Multiplexer, mut bytes: &[u8]) -> Result<(), SubflowEnd> {
+    pub fn handle_bytes(&mut self, now: Mono, session: &mut Multiplexer, bytes: &[u8]) -> Result<(), SubflowEnd> {
+        self.handle(now, session, Offered::Slice(bytes))
+    }
+
+    /// Like [`Self::handle_bytes`], but lets the stream keep a reference instead of a copy.
+    pub fn handle_shared(&mut self, now: Mono, session: &mut Multiplexer, bytes: &Bytes) -> Result<(), SubflowEnd> {
+        self.handle(now, session, Offered::Shared(bytes))
+    }
+
+    fn handle(&mut self, now: Mono, session: &mut Multiplexer, arrived: Offered<'_>) -> Result<(), SubflowEnd> {
+        let mut bytes = arrived.bytes();
         while !bytes.is_empty() {
             if !self.expected.is_empty() {
                 let offset = self.expected.start;
                 let (data, rest) = bytes.split_at((self.expected.end - offset).min(bytes.len() as u64) as usize);
                 self.expected.start += data.len() as u64;
-                self.on_data(now, &mut session.streams, offset, data)?;
+                let piece = if let Offered::Shared(whole) = arrived { Some(whole.slice_ref(data)) } else { None };
+                self.on_data(
+                    now,
+                    &mut session.streams,
+                    offset,
+                    piece.as_ref().map_or(Offered::Slice(data), Offered::Shared),
+                )?;
                 bytes = rest;
             } else {
                 let (part, rest) = bytes.split_at((HEAD_BYTES - self.head.len()).min(bytes.len()));
@@ -305,9 +321,16 @@ impl Subflow {
         Ok(())
     }
 
-    fn on_data(&mut self, now: Mono, streams: &mut Streams, offset: u64, data: &[u8]) -> Result<(), Violation> {
+    fn on_data(
+        &mut self,
+        now: Mono,
+        streams: &mut Streams,
+        offset: u64,
+        offered: Offered<'_>,
+    ) -> Result<(), Violation> {
+        let data = offered.bytes();
         streams.check(&Frame::Stream { stream: self.stream, offset, end: None, data })?;
-        streams.on_data(now, self.stream, offset, None, data, false);
+        streams.on_data(now, self.stream, offset, None, offered, false);
         self.received = offset + data.len() as u64;
         self.received_bytes += data.len() as u64;
 

@@ -120,6 +120,37 @@ fn unacknowledged_data_arrives_once_wherever_the_connection_breaks() {
     }
 }
 
+proptest::proptest! {
+    #[test]
+    fn shared_and_copied_bytes_are_read_in_their_order(
+        steps in proptest::collection::vec((0..6u8, 1..12_000usize), 1..60),
+    ) {
+        let (mut pair, [mut sender, mut receiver]) = Pair::new();
+        let sent = Bytes::from_iter((0..200_000).map(|at| (at % 251) as u8));
+        pair.ends[0].write_shared(pair.stream, &sent);
+        let (head, pieces) = sender.poll_shared(pair.now, &mut pair.ends[0], 1 << 20).unwrap();
+        let mut unarrived = Bytes::from([head.to_vec(), pieces.concat()].concat());
+
+        let (now, stream, mut received) = (pair.now, pair.stream, vec![]);
+        for (kind, length) in steps {
+            let end = &mut pair.ends[1];
+            let mut arriving = || unarrived.split_to(length.min(unarrived.len()));
+            match kind {
+                0 => receiver.handle_bytes(now, end, &arriving()).unwrap(),
+                1 => _ = end.read(now, stream, length, &mut received),
+                2 => received.extend(end.read_shared(now, stream, length)),
+                _ => receiver.handle_shared(now, end, &arriving()).unwrap(),
+            }
+        }
+
+        // The session's packets bring the rest, and repeat what is not acknowledged.
+        sender.close(&mut pair.ends[0]);
+        pair.exchange_packets();
+        received.extend(pair.read().0);
+        proptest::prop_assert!(received == sent);
+    }
+}
+
 #[test]
 fn the_next_subflow_resends_what_the_last_one_has_lost() {
     let (mut pair, [mut sender, receiver]) = Pair::new();

@@ -300,7 +300,11 @@ fn the_feeder_repeats_at_once_what_a_single_ack_shows_to_be_missing() {
         let mut feeding = Feeding::begin(Mono::default(), start, &view);
         let head = Head { seq: start, flags: ACK, packet_data_max: 1000, ..Head::default() };
         feeding
-            .handle_stream(Mono::default(), &Record::of(&Segment::new(head, &[0; 50_000])).encoded, &mut view)
+            .handle_stream(
+                Mono::default(),
+                Record::of(&Segment::new(head, &[0; 50_000])).encoded().flatten().collect(),
+                &mut view,
+            )
             .unwrap();
         feeding.poll(Mono::default(), &mut view, &mut Sink::default());
 

@@ -11,6 +11,7 @@ use arctic_core::{
     model::{Doubt, Mono, Rng},
     wire::inline::{Notice, Pin},
 };
+use bytes::Bytes;
 use std::{collections::VecDeque, time::Duration};
 
 pub(super) const STEP: Duration = Duration::from_millis(5);
@@ -242,7 +243,11 @@ impl World {
         }
 
         let may_hold = self.hosts[at].may_hold && self.is_carried();
-        let verdict = self.with_agent(at, |agent, now, out| agent.handle_leaving(now, &sent.segment(), may_hold, out));
+        // The agent may keep the buffer of every other segment, and must copy the others.
+        let buffer = Bytes::copy_from_slice(sent.segment().data);
+        let is_shared = buffer.len().is_multiple_of(2);
+        let segment = Segment { data: &buffer, buffer: is_shared.then_some(&buffer), ..sent.segment() };
+        let verdict = self.with_agent(at, |agent, now, out| agent.handle_leaving(now, &segment, may_hold, out));
         if verdict != Some(Verdict::Taken) {
             self.carry(at, sent);
         }
@@ -371,7 +376,7 @@ impl World {
         while stream.is_accepted
             && let Some((_, bytes)) = stream.forward.pop_front_if(|(due, _)| *due <= now && agent.wants_stream())
         {
-            agent.handle_stream(now, &bytes).unwrap();
+            agent.handle_stream(now, bytes.into()).unwrap();
         }
         if stream.is_accepted && !agent.is_feeding() {
             other.stream = None;
