@@ -436,7 +436,7 @@ impl Task {
             ending => ending.is_some(),
         };
         self.conditions = Conditions {
-            may_hold: connections.doubt().is_none() && connections.is_carried(route),
+            may_hold: connections.doubt().is_none() && connections.takes_bursts(route, connection),
             is_heard: stream.and_then(KcpStream::silence).is_some_and(|silence| silence < SILENT_AFTER + round_trip),
             must_end: is_ending
                 || route.peer == source.local

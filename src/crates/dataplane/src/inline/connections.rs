@@ -78,6 +78,8 @@ pub(super) struct Policy {
     pub is_on: bool,
     /// The local and the remote addresses between which traffic is carried.
     pub carried: BTreeSet<(IpAddr, IpAddr)>,
+    /// The remote addresses whose path has passed a large challenge since it was last idle.
+    pub known_mtu: BTreeSet<IpAddr>,
     pub ending: Option<Ending>,
 }
 
@@ -134,8 +136,11 @@ impl Connections {
         std::mem::replace(&mut policy.ending, latest)
     }
 
-    pub(super) fn is_carried(&self, route: &Route) -> bool {
-        lock(&self.policy).carried.contains(&(route.ends.local.ip(), route.ends.remote.ip()))
+    /// Returns whether a connection's path may take a burst. One that has shrunk while it was idle would strand the held bytes.
+    pub(super) fn takes_bursts(&self, route: &Route, connection: &Connection) -> bool {
+        let (policy, remote) = (lock(&self.policy), route.ends.remote.ip());
+        policy.carried.contains(&(route.ends.local.ip(), remote))
+            && (!connection.has_small_mss() || policy.known_mtu.contains(&remote))
     }
 
     pub(super) fn busy(&self) -> Vec<Arc<Followed>> {

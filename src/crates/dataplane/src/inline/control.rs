@@ -136,7 +136,8 @@ impl Running {
         };
 
         let mut control = lock(&self.control);
-        let Step { mut plan, challenges, reports, states, remotes, credible, is_awake } = control.step(&facts);
+        let Step { mut plan, challenges, reports, states, remotes, credible, known_mtu, is_awake } =
+            control.step(&facts);
         for (id, peer) in
             control.peers.iter_mut().filter(|(_, peer)| !peer.session.as_ref().is_some_and(Retained::is_current))
         {
@@ -150,6 +151,7 @@ impl Running {
         let mut policy = lock(&self.connections.policy);
         policy.is_on = own.short_cut;
         policy.carried.clone_from(&plan.taken);
+        policy.known_mtu = known_mtu;
         drop(policy);
 
         plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));

@@ -86,6 +86,7 @@ pub(super) struct Step {
     pub remotes: BTreeMap<IpAddr, Remote>,
     /// The remote addresses that their peers have proven.
     pub credible: BTreeSet<IpAddr>,
+    pub known_mtu: BTreeSet<IpAddr>,
     /// Whether anything may be due at the next tick.
     pub is_awake: bool,
 }
@@ -251,6 +252,7 @@ impl Peer {
 
             let is_admitted = is_open && self.neighbour.may_send_from(now, remote);
             step.credible.extend(is_admitted.then_some(remote));
+            step.known_mtu.extend(self.neighbour.knows_mtu(now, remote).then_some(remote));
             step.states.insert((id, remote), state);
             step.plan.remote.insert(remote);
             step.plan.has_remote_behind_nat |= offers.behind_nat.contains(&remote);

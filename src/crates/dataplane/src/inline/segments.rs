@@ -69,9 +69,11 @@ impl Running {
             let doubt = if segment.head.is_opening() { Doubt::Busy } else { Doubt::Older };
             return Some(Leaving { route: None, tag: Tag::Packets(doubt), way: Some(TcpWay::Packets(Some(doubt))) });
         };
-        let may_hold = !segment.data.is_empty() && self.connections.is_carried(&followed.route);
         let (verdict, leaving) = self.with_connection(out, &followed, |connection, now, doubt, produced| {
-            connection.handle_leaving(now, &segment, may_hold && doubt.is_none(), produced)
+            let may_hold = !segment.data.is_empty()
+                && doubt.is_none()
+                && self.connections.takes_bursts(&followed.route, connection);
+            connection.handle_leaving(now, &segment, may_hold, produced)
         });
 
         let is_copied = verdict == Verdict::Copied;

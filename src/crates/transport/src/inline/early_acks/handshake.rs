@@ -9,6 +9,8 @@ use std::time::Duration;
 const BULK_SEGMENTS: usize = 8;
 /// The largest segment size that counts towards bulk.
 const MSS_COUNTED_MAX: u16 = 1400;
+/// The MSS of IPv4 on a path with the smallest MTU that a session can use.
+const MSS_SMALL_BELOW: u16 = 1240;
 /// An end that acknowledges anything this quickly is near its agent.
 const NEAR: Duration = Duration::from_millis(10);
 /// The initial hop limits of operating systems. A packet that still has one has passed no router.
@@ -79,6 +81,10 @@ impl Handshake {
             Stage::Open if self.distance != Distance::Near => Some(Doubt::Far),
             Stage::Opening { .. } | Stage::Open => None,
         }
+    }
+
+    pub(super) fn has_small_mss(&self) -> bool {
+        self.mss < MSS_SMALL_BELOW
     }
 
     pub(super) fn bulk_bytes(&self) -> usize {

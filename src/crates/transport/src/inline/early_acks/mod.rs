@@ -145,6 +145,11 @@ impl Connection {
         self.peer_doubt
     }
 
+    /// Returns whether the handshake suggests that the path may be too narrow for a session.
+    pub fn has_small_mss(&self) -> bool {
+        self.handshake.has_small_mss()
+    }
+
     pub fn is_established(&self) -> bool {
         self.handshake.is_open() && self.has_finished != [true; 2]
     }

@@ -150,6 +150,11 @@ impl Neighbour {
         self.proofs.iter().filter(move |(_, proof)| proof.is_awake(now)).map(|(address, _)| *address)
     }
 
+    /// Returns whether the path to an address has passed a large challenge since it was last idle.
+    pub fn knows_mtu(&self, now: Mono, address: IpAddr) -> bool {
+        self.proofs.get(&address).is_some_and(|proof| proof.knows_mtu(now))
+    }
+
     /// Returns whether the next tick may bring a challenge.
     pub fn is_awake(&self, now: Mono) -> bool {
         self.gain.is_surveying() || self.awake_addresses(now).next().is_some()
@@ -194,7 +199,7 @@ impl Neighbour {
     }
 
     /// Handles the response to a challenge. `is_direct` says whether the session uses UDP on an inline interface. Returns
-    /// whether it changes what is taken.
+    /// whether it changes what is taken, or what is known about the MTU.
     pub fn handle_echo(&mut self, now: Mono, nonce: Nonce, is_direct: bool) -> bool {
         let Some(sent) = self.unanswered.remove(&nonce).filter(|sent| now < sent.at + SILENCE_MAX) else {
             return false;
@@ -205,9 +210,9 @@ impl Neighbour {
         }
         let Some(proof) = self.proofs.get_mut(&sent.address) else { return false };
 
-        let before = proof.obstacle(now);
+        let before = (proof.obstacle(now), proof.knows_mtu(now));
         proof.handle_response(now, sent.size, is_direct);
-        proof.obstacle(now) != before
+        (proof.obstacle(now), proof.knows_mtu(now)) != before
     }
 
     /// Handles a report, apart from its echo. Returns whether it has any news.

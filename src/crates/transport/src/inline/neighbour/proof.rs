@@ -16,7 +16,6 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_millis(3500);
 const LARGE_SILENCE_MAX: Duration = Duration::from_secs(7);
 /// How long a proof that wakes up waits for a response. The peer may have been gone for long.
 const WAKING_PATIENCE: Duration = Duration::from_secs(2);
-const LARGE_WAKING_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a proof stays awake without traffic. That shows every failure which the last packet may have met.
 const AWAKE_FOR: Duration = Duration::from_secs(4);
 /// How long an address that has failed is tried without traffic.
@@ -50,6 +49,8 @@ pub(super) struct Proof {
     is_wanted: bool,
     small: Series,
     large: Series,
+    /// Whether a large challenge has had a response since the proof last woke up.
+    has_fresh_mtu: bool,
     /// When a response last arrived while the session had no direct path.
     answered_indirectly_at: Option<Mono>,
     /// When the last capture probe for the address stops counting.
@@ -88,6 +89,7 @@ impl Proof {
             is_wanted: false,
             small: Series::default(),
             large: Series::default(),
+            has_fresh_mtu: false,
             answered_indirectly_at: None,
             captured_until: now,
             held_until: now,
@@ -107,6 +109,10 @@ impl Proof {
         now < self.awake_until
     }
 
+    pub(super) fn knows_mtu(&self, now: Mono) -> bool {
+        self.has_fresh_mtu && self.is_awake(now)
+    }
+
     pub(super) fn is_starting(&self, now: Mono) -> bool {
         now < self.began_at + SILENCE_MAX
     }
@@ -120,9 +126,10 @@ impl Proof {
         self.is_wanted = true;
         if !self.is_awake(now) {
             let slept_at = self.awake_until;
-            for (series, patience) in [(&mut self.small, WAKING_PATIENCE), (&mut self.large, LARGE_WAKING_PATIENCE)] {
+            self.has_fresh_mtu = false;
+            for series in [&mut self.small, &mut self.large] {
                 if series.is_good(slept_at) {
-                    series.good_until = Some(now + patience);
+                    series.good_until = Some(now + WAKING_PATIENCE);
                 }
                 (series.sent_at, series.next_at) = (None, Mono::default());
             }
@@ -183,6 +190,7 @@ impl Proof {
         self.small.renew(now, SILENCE_MAX, CHALLENGE_INTERVAL);
         if size == Size::Large {
             self.large.renew(now, LARGE_SILENCE_MAX, SLOW_INTERVAL);
+            self.has_fresh_mtu = true;
         }
 
         // The first proof needs no renewal unless traffic has come meanwhile.

@@ -135,6 +135,21 @@ fn nothing_is_taken_without_a_direct_path_without_capture_or_with_a_small_mtu() 
     assert_eq!(Trial::new().run(5 * SECOND, Line::Narrow), Some(OnWire::SmallMtu));
 }
 
+// accepts: 127-2
+#[test]
+fn the_mtu_of_an_idle_path_is_unknown_until_its_first_traffic_has_tested_it() {
+    for (line, state) in [(Line::Sound, None), (Line::Narrow, Some(OnWire::SmallMtu))] {
+        let mut trial = Trial { is_busy: false, ..Trial::new() };
+        trial.run(60 * SECOND, Line::Sound);
+        assert!(!trial.neighbour.knows_mtu(trial.now, REMOTE));
+
+        trial.is_busy = true;
+        assert_eq!(trial.run(TICK, line), None);
+        assert_eq!(trial.neighbour.knows_mtu(trial.now, REMOTE), state.is_none());
+        assert_eq!(trial.run(2 * SECOND, line), state);
+    }
+}
+
 #[test]
 fn nothing_is_taken_that_the_peer_would_not_accept() {
     let mut trial = Trial::new();
