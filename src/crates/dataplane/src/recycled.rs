@@ -41,7 +41,7 @@ impl Recycler {
 impl Recycled {
     /// Returns whether so many bytes justify keeping the whole buffer. Fewer are copied instead.
     pub(crate) fn is_worth_sharing(&self, length: usize) -> bool {
-        length >= self.buffer.len() / 3
+        length >= self.buffer.len() / 2
     }
 
     pub(crate) fn share(self, length: usize) -> Bytes {

@@ -10,7 +10,10 @@ use crate::{
         probe::{Kind, Subject},
         segment::{MSS_DEFAULT, Segment, set_mss},
     },
-    iptun::{offload::Offload, packet::Header},
+    iptun::{
+        offload::Offload,
+        packet::{Header, Part},
+    },
 };
 
 /// The MSS with which the probe of the peer's SYN has arrived.
@@ -44,7 +47,8 @@ impl Gate {
         if matches!(kind, Kind::Opening(_)) {
             wire.is_clamped = mss > wire.bytes;
         }
-        if wire.is_clamped && mss > wire.bytes {
+        // A fragment lacks a part of what the checksum covers.
+        if wire.is_clamped && mss > wire.bytes && header.part == Part::Whole {
             set_mss(packet, header, offload, wire.bytes);
         }
     }

@@ -38,6 +38,12 @@ const STALL_ROUND_TRIPS: u32 = 8;
 /// A subflow is idle if it carries less than `IDLE_BYTES` in this time.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_BYTES: u64 = 16 << 10;
+/// A smaller piece of data is copied. It would keep a whole buffer, which the peer can fill with bytes that no window counts.
+const SHARED_PIECE_MIN_BYTES: usize = 48 << 10;
+
+fn piece_of(whole: &Bytes, data: &[u8]) -> Bytes {
+    if data.len() < SHARED_PIECE_MIN_BYTES { Bytes::copy_from_slice(data) } else { whole.slice_ref(data) }
+}
 
 /// Why a subflow has to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -273,7 +279,7 @@ impl Subflow {
                 let offset = self.expected.start;
                 let (data, rest) = bytes.split_at((self.expected.end - offset).min(bytes.len() as u64) as usize);
                 self.expected.start += data.len() as u64;
-                let piece = if let Offered::Shared(whole) = arrived { Some(whole.slice_ref(data)) } else { None };
+                let piece = if let Offered::Shared(whole) = arrived { Some(piece_of(whole, data)) } else { None };
                 self.on_data(
                     now,
                     &mut session.streams,

@@ -123,7 +123,7 @@ fn unacknowledged_data_arrives_once_wherever_the_connection_breaks() {
 proptest::proptest! {
     #[test]
     fn shared_and_copied_bytes_are_read_in_their_order(
-        steps in proptest::collection::vec((0..6u8, 1..12_000usize), 1..60),
+        steps in proptest::collection::vec((0..6u8, proptest::prop_oneof![4 => 1..4000usize, 1 => 1..70_000usize]), 1..60),
     ) {
         let (mut pair, [mut sender, mut receiver]) = Pair::new();
         let sent = Bytes::from_iter((0..200_000).map(|at| (at % 251) as u8));
@@ -148,6 +148,19 @@ proptest::proptest! {
         pair.exchange_packets();
         received.extend(pair.read().0);
         proptest::prop_assert!(received == sent);
+    }
+}
+
+#[test]
+fn only_a_large_piece_of_data_keeps_the_buffer_in_which_it_has_arrived() {
+    for length in [1, SHARED_PIECE_MIN_BYTES] {
+        let (mut pair, [_, mut receiver]) = Pair::new();
+        let filler = head(0, 6, 0).repeat(4000);
+        let arrived = Bytes::from([filler, head(0, 6, length as u32), vec![7; length]].concat());
+        receiver.handle_shared(pair.now, &mut pair.ends[1], &arrived).unwrap();
+
+        assert_eq!(arrived.is_unique(), length == 1);
+        assert_eq!(pair.read().0, vec![7; length]);
     }
 }
 
