@@ -18,7 +18,7 @@ const FIRST: i32 = -500;
 const LAST: i32 = i32::MAX - 1;
 const UDP_PAYLOAD_OFFSET: u32 = 8;
 const TCP_SEQUENCE_OFFSET: u32 = 4;
-const INSTRUCTION_MAX_BYTES: u32 = 60;
+const TCP_HEADER_BYTES: usize = 20;
 
 /// The nflog group that receives the probes.
 pub const PROBES_GROUP: u16 = 61_004;
@@ -53,11 +53,21 @@ pub struct SetNames {
     pub kept: String,
 }
 
+/// Returns the name of a set or a chain that exists once for each family.
+fn name_in(family: Family, name: &str) -> String {
+    format!("{name}{}", if family == Family::V4 { 4 } else { 6 })
+}
+
+/// Returns the condition for a packet that has at most so many bytes after its IP header.
+fn carries_at_most(family: Family, bytes: usize) -> Match {
+    let header_bytes = if family == Family::V4 { 20 } else { 40 };
+    Match::NoLongerThan((header_bytes + bytes) as u32)
+}
+
 pub fn names(family: Family) -> SetNames {
-    let version = if family == Family::V4 { 4 } else { 6 };
     let [offered, used, taken, sending, arrived, busy, held, wire, kept] =
         ["offered", "used", "taken", "sending", "arrived", "busy", "held", "wire", "kept"]
-            .map(|name| format!("{name}{version}"));
+            .map(|name| name_in(family, name));
     SetNames { offered, used, taken, sending, arrived, busy, held, wire, kept }
 }
 
@@ -76,9 +86,12 @@ pub fn table(plan: &WirePlan, mask: MarkMask, user: u32, offloading: &BTreeSet<S
         sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
         chains: vec![
             draft.take(),
+            draft.take_family(Family::V4),
+            draft.take_family(Family::V6),
             draft.to_peer(),
             draft.postrouting(),
-            draft.of_peer(),
+            draft.of_peer(Family::V4),
+            draft.of_peer(Family::V6),
             draft.instructions(),
             arriving(),
         ],
@@ -95,7 +108,7 @@ fn arriving() -> Chain {
     );
     let of_peers = Family::BOTH.map(|family| {
         let is_offered = Match::SourceIn(family, names(family).offered);
-        Rule::new([is_offered], Action::goto("from_peer"), "examine a packet of an inline server")
+        Rule::new([is_offered], Action::goto(&name_in(family, "from_peer")), "examine a packet of an inline server")
     });
     Chain::base(ARRIVING, ChainKind::Filter, Hook::Prerouting, FIRST, [misplaced].into_iter().chain(of_peers).collect())
 }
@@ -106,12 +119,11 @@ fn is_in(family: Family, set: &str, is_reversed: bool) -> [Match; 2] {
 
 /// Returns the rules that give the agent the peers' probes, which neither conntrack nor a program may see.
 fn swallow_probes(family: Family) -> [Rule; 2] {
-    let header_bytes = if family == Family::V4 { 20 } else { 40 };
     let (is_probe, purpose) = (Match::Identified(family, PROBE_ID), "pass a probe to the agent");
     let swallow = Action::Sequence(vec![Action::Report { group: PROBES_GROUP }, Action::Drop]);
     [
         Rule::new([is_probe.clone(), Match::Opening], swallow.clone(), purpose),
-        Rule::new([is_probe, Match::NoLongerThan((header_bytes + SHORT_PROBE_BYTES) as u32)], swallow, purpose),
+        Rule::new([is_probe, carries_at_most(family, SHORT_PROBE_BYTES)], swallow, purpose),
     ]
 }
 
@@ -226,11 +238,13 @@ impl Draft<'_> {
             "return the agent's capture probe",
         )];
         rules.extend(self.exemptions());
-        rules.extend(Family::BOTH.into_iter().flat_map(|family| self.take_family(family)));
+        rules.extend(
+            Family::BOTH.map(|family| Rule::new([Match::Family(family)], Action::goto(&name_in(family, "take")), "")),
+        );
         Chain::regular("take", rules)
     }
 
-    fn take_family(&self, family: Family) -> Vec<Rule> {
+    fn take_family(&self, family: Family) -> Chain {
         let SetNames { used, taken, sending, wire, kept, .. } = names(family);
         let [is_tcp, is_on_wire] = is_in(family, &wire, true);
         let [_, is_kept] = is_in(family, &kept, true);
@@ -266,7 +280,7 @@ impl Draft<'_> {
                 "let the interface's filter take the packet while the lease lasts",
             ),
         ]);
-        rules
+        Chain::regular(&name_in(family, "take"), rules)
     }
 
     fn exemptions(&self) -> Vec<Rule> {
@@ -284,17 +298,15 @@ impl Draft<'_> {
         rules
     }
 
-    fn of_peer(&self) -> Chain {
-        // An instruction is a bare TCP header, so no packet with data needs to pass its rules.
-        let is_short = Match::NoLongerThan(INSTRUCTION_MAX_BYTES);
+    fn of_peer(&self, family: Family) -> Chain {
+        // An instruction is a bare TCP header, so no packet with data or timestamps needs to pass its rules.
+        let is_short = carries_at_most(family, TCP_HEADER_BYTES);
         let mut rules = vec![Rule::new([is_short], Action::Jump("instruction".to_owned()), "")];
-        for family in Family::BOTH {
-            rules.extend(swallow_probes(family));
-            rules.extend(pinned(family, false, Action::Accept));
-            rules.extend(follow_wire(family));
-            rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
-        }
-        Chain::regular("from_peer", rules)
+        rules.extend(swallow_probes(family));
+        rules.extend(pinned(family, false, Action::Accept));
+        rules.extend(follow_wire(family));
+        rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
+        Chain::regular(&name_in(family, "from_peer"), rules)
     }
 
     fn instructions(&self) -> Chain {
