@@ -13,7 +13,7 @@ pub(crate) static FRAMES: Recycler = Recycler::new(FRAME_MAX_BYTES);
 pub(crate) static READS: Recycler = Recycler::new(SCRATCH_BYTES);
 
 /// The most unused memory that a recycler keeps, and for how long.
-const SPARE_MAX_BYTES: usize = 4 << 20;
+const SPARE_MAX_BYTES: usize = 8 << 20;
 const SPARE_FOR: Duration = Duration::from_secs(30);
 
 pub(crate) struct Recycler {

@@ -40,6 +40,10 @@ const UNSENT_DIVISOR: u64 = 4;
 const UNSENT_MIN_BYTES: usize = 32 << 10;
 /// The number of reads and writes after which a subflow yields to other tasks.
 const ROUNDS: usize = 8;
+/// A record's rest gets a read of its own from this size on, which exceeds that of a TLS record.
+const ALIGNED_MIN_BYTES: usize = 20 << 10;
+/// What TLS and the frames add to a record, together with the next head.
+const FRAMING_MAX_BYTES: usize = 1 << 10;
 
 /// Returns the stream header that turns a connection into a subflow of the kcp stream with this ticket.
 pub(crate) fn subflow_header(ticket: u64) -> StreamHeader {
@@ -222,7 +226,7 @@ impl OpenSubflow {
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, connection: &mut TlsStream) -> Poll<Result<(), SubflowStop>> {
         let mut buffer = READS.take();
-        let length = ready!(connection.poll_receive(cx, READ_BYTES, buffer.as_mut()))?;
+        let length = ready!(connection.poll_receive(cx, self.next_read_bytes(connection), buffer.as_mut()))?;
         if length == 0 {
             return Poll::Ready(Err(SubflowStop::Closed));
         }
@@ -237,6 +241,16 @@ impl OpenSubflow {
             })??;
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Returns the size of a read that ends just after the next record's head. A record that lies in one buffer needs no copy.
+    fn next_read_bytes(&self, connection: &TlsStream) -> usize {
+        let missing = self.subflow.as_ref().map_or(0, Subflow::missing_bytes).min(READ_BYTES as u64) as usize;
+        if missing < ALIGNED_MIN_BYTES {
+            READ_BYTES
+        } else {
+            missing + FRAMING_MAX_BYTES - connection.undecrypted_bytes()
+        }
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, connection: &mut TlsStream) -> Poll<Result<(), SubflowStop>> {

@@ -22,8 +22,8 @@ pub(crate) struct Spare(Vec<VecDeque<u8>>);
 
 /// A stream with this many unsent bytes probably has a writer that is waiting to write more.
 const BACKLOG_BYTES: usize = 32 << 10;
-/// The most received pieces that are kept in their subflow's buffers, which they may not fill. A slower reader gets copies.
-const SHARED_PIECES_MAX: usize = 12;
+/// The most received pieces that are kept separately. A reader that lags further gets copies.
+const SHARED_PIECES_MAX: usize = 256;
 const SPARE_MAX: usize = 2;
 const SPARE_MAX_BYTES: usize = 256 << 10;
 
@@ -404,14 +404,20 @@ impl Receiving {
         self.read + self.shared.iter().map(|piece| piece.len() as u64).sum::<u64>()
     }
 
-    /// Keeps a reference to the stream's next bytes, if no copied ones are waiting. Returns whether it has.
+    /// Keeps a reference to the stream's next bytes, unless later ones have arrived already. Returns whether it has.
     pub(crate) fn share(&mut self, offset: u64, piece: &Bytes) -> bool {
-        let fits = offset == self.next && self.buffer.is_empty() && self.shared.len() < SHARED_PIECES_MAX;
-        if fits {
-            self.shared.push_back(piece.clone());
-            self.next += piece.len() as u64;
+        if offset != self.next || !self.pieces.is_empty() || self.shared.len() >= SHARED_PIECES_MAX {
+            return false;
         }
-        fits
+
+        // A reader that lags would otherwise never get past the copied bytes.
+        if !self.buffer.is_empty() {
+            self.shared.push_back(Bytes::copy_from_slice(self.buffer.make_contiguous()));
+            self.buffer.clear();
+        }
+        self.shared.push_back(piece.clone());
+        self.next += piece.len() as u64;
+        true
     }
 
     /// Stores the data of a STREAM frame, and returns whether there is anything new to read.

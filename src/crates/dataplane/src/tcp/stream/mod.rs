@@ -145,6 +145,11 @@ impl TlsStream {
         self.most_carried
     }
 
+    /// Returns the bytes that have been read of an incomplete TLS record.
+    pub(crate) fn undecrypted_bytes(&self) -> usize {
+        self.records.begun_bytes()
+    }
+
     /// Reads from the socket once, and writes the current stream's decrypted data to `out`. Returns the number of bytes written.
     fn poll_read(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
         with_sealed(|sealed| {

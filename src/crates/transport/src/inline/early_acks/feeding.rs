@@ -115,11 +115,12 @@ impl Feeding {
         &mut self.arrived
     }
 
-    /// Returns the next whole record of the buffer and of the `bytes` that follow it. Only one that spans both is copied.
+    /// Returns the next whole record of the buffer and of the `bytes` that follow it. Only data that spans both is copied.
     fn next_record(&mut self, bytes: &mut Bytes) -> Option<Record> {
         loop {
             let whole =
                 if self.arrived.is_empty() { Record::split_from(bytes) } else { Record::split_from(&mut self.arrived) };
+            let whole = whole.or_else(|| Record::join(&mut self.arrived, bytes));
             if whole.is_some() || bytes.is_empty() {
                 return whole;
             }

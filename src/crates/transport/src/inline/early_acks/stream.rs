@@ -8,7 +8,7 @@
 
 use super::view::End;
 use crate::inline::segment::{FIN, Head, PSH, Segment, Seq, Stamps, URG};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The flags that belong to a segment's data.
 const DATA_FLAGS: u8 = FIN | PSH | URG;
@@ -103,6 +103,13 @@ impl Record {
     pub(super) fn split_from(arrived: &mut impl Buf) -> Option<Self> {
         let bytes = Self::HEAD_BYTES + usize::from(u16::from_be_bytes(*arrived.chunk().first_chunk()?));
         (arrived.remaining() >= bytes).then(|| Self::decode(arrived.copy_to_bytes(bytes)))
+    }
+
+    /// Removes a record whose head has arrived alone, if all its data follows in `bytes`.
+    pub(super) fn join(head: &mut BytesMut, bytes: &mut Bytes) -> Option<Self> {
+        let data_bytes = Some(Self::missing_bytes(head))
+            .filter(|missing| head.len() == Self::HEAD_BYTES && *missing <= bytes.len())?;
+        Some(Self { shared: bytes.split_to(data_bytes), ..Self::decode(Bytes::copy_from_slice(&head.split())) })
     }
 
     fn decode(encoded: Bytes) -> Self {

@@ -39,7 +39,7 @@ const STALL_ROUND_TRIPS: u32 = 8;
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const IDLE_BYTES: u64 = 16 << 10;
 /// A smaller piece of data is copied. It would keep a whole buffer, which the peer can fill with bytes that no window counts.
-const SHARED_PIECE_MIN_BYTES: usize = 48 << 10;
+const SHARED_PIECE_MIN_BYTES: usize = 60 << 10;
 
 fn piece_of(whole: &Bytes, data: &[u8]) -> Bytes {
     if data.len() < SHARED_PIECE_MIN_BYTES { Bytes::copy_from_slice(data) } else { whole.slice_ref(data) }
@@ -169,6 +169,11 @@ impl Subflow {
 
     pub fn acknowledged_bytes(&self) -> u64 {
         self.acknowledged_bytes
+    }
+
+    /// Returns how much of the current record has yet to arrive.
+    pub fn missing_bytes(&self) -> u64 {
+        self.expected.end - self.expected.start
     }
 
     pub fn received_bytes(&self) -> u64 {

@@ -133,6 +133,10 @@ impl Records {
         self.arrivals == Arrivals::Closed
     }
 
+    pub(crate) fn begun_bytes(&self) -> usize {
+        self.begun.len()
+    }
+
     /// Frees the reassembly buffer if it is empty, so that an idle connection holds no memory.
     pub(crate) fn shrink(&mut self) {
         if self.begun.is_empty() {
