@@ -120,8 +120,6 @@ impl Source {
     async fn plan_moves(&self, peer: PeerId) -> Option<Vec<Move>> {
         let limit = self.chooser.kcp_limit(peer, TrafficClass::Normal)?;
         let driver = self.sessions.driver(peer)?;
-        let path = self.forwarding.borrow().peers.get(&peer)?.clone();
-        let pool = self.pools.target(peer, &path)?;
 
         let sample = || driver.subflow_candidates().filter(|found| !found.streams.is_empty());
         let first = sample()?;
@@ -137,6 +135,9 @@ impl Source {
             busy = busy_streams([&first.streams, &second.streams, &last.streams], limit);
         }
 
+        // A peer whose streams must all stay on `kcp` needs no pool.
+        let path = self.forwarding.borrow().peers.get(&peer)?.clone();
+        let pool = self.pools.target(peer, &path)?;
         let Candidates { session, instance, .. } = last;
         let plan = |candidate| Move { driver: driver.clone(), pool: pool.clone(), session, instance, candidate };
         Some(busy.into_iter().map(plan).collect())
