@@ -25,6 +25,18 @@ fn counted(host: &Host) -> u64 {
     listed.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap()
 }
 
+fn assert_carried_connections_fall_to_the_wire(way: &Way) {
+    count_on_wire(way, "tcp dport 7000 meta length > 100");
+    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(way, address));
+    let streams = [IPV4[1], IPV6[1]].map(|address| connect(way, address));
+    assert_eq!(counted(way.internet()), 0, "the connections have begun on the wire");
+
+    way.shell("tokyo").ok(&["down", "--wait"]).unwrap();
+    eventually("london uses the wire", DEADLINE, || !sites(way, "london").contains("routed"));
+    streams.iter().for_each(assert_echoes);
+    assert!(counted(way.internet()) > 0);
+}
+
 // accepts: 127-1
 #[test]
 fn a_port_that_the_provider_closes_stays_closed_and_one_that_it_opens_is_carried() {
@@ -109,12 +121,7 @@ fn a_young_connection_falls_to_the_wire_through_a_stateful_provider() {
     let way = inline_pair();
     let chain = "type filter hook forward priority 0; ct state invalid drop";
     nft(way.internet(), &format!("table inet group {{ chain forward {{ {chain}; }}; }}"));
-    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
-    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
-
-    way.shell("tokyo").ok(&["down", "--wait"]).unwrap();
-    eventually("london uses the wire", DEADLINE, || !sites(&way, "london").contains("routed"));
-    streams.iter().for_each(assert_echoes);
+    assert_carried_connections_fall_to_the_wire(&way);
 }
 
 // accepts: 126-2, 127-2
@@ -127,12 +134,7 @@ fn a_connection_falls_to_a_wire_that_clamps_the_mss_and_drops_larger_packets() {
         way.internet(),
         &format!("table inet narrow {{ chain forward {{ type filter hook forward priority 0; {rules}; }}; }}"),
     );
-    let _echoes = [IPV4[1], IPV6[1]].map(|address| start_echo(&way, address));
-    let streams = [IPV4[1], IPV6[1]].map(|address| connect(&way, address));
-
-    way.shell("tokyo").ok(&["down", "--wait"]).unwrap();
-    eventually("london uses the wire", DEADLINE, || !sites(&way, "london").contains("routed"));
-    streams.iter().for_each(assert_echoes);
+    assert_carried_connections_fall_to_the_wire(&way);
 }
 
 // accepts: 127-5
