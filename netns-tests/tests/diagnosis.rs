@@ -91,8 +91,12 @@ fn test_names_the_hook_and_the_chain_at_the_source_peer() {
     let world = carrying("trace-near");
     let (client, london) = (&world.sites.client, &world.sites.london);
     let mac = client.sh("ip -br link show type veth | awk '{ print $3 }'").unwrap();
-    let seen = "iifname != lo th dport 61100-65100 counter";
-    nft(client, &format!("table inet seen {{ chain in {{ type filter hook input priority 0; {seen}; }}; }}"));
+    // `th dport` alone would read the checksum of neighbour discovery, which depends on the random MAC addresses.
+    let seen = "iifname != lo meta l4proto { tcp, udp } th dport 61100-65100 goto found; \
+                icmp type { destination-unreachable, time-exceeded } goto found; \
+                icmpv6 type { destination-unreachable, time-exceeded } goto found";
+    let chains = format!("chain found {{ counter; }}; chain in {{ type filter hook input priority 0; {seen}; }}");
+    nft(client, &format!("table inet seen {{ {chains}; }}"));
     let cases = [
         ("tcp", "prerouting", "iifname to-client tcp dport 7000"),
         ("tcp", "forward", "iifname to-client oifname \"arctic-tun0\""),
