@@ -91,7 +91,7 @@ pub enum Elements {
     /// Arctic's TCP proxy to reach the destination (the SYN-ACK fast path). It is keyed by address, port and connection
     /// mark. An nftables rule adds the elements, and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
-    /// Single addresses. With a timeout, each expires unless [`Action::RenewDest`] renews it.
+    /// Single addresses. With a timeout, each expires unless a rule renews it.
     Addresses {
         family: Family,
         addresses: Vec<IpAddr>,
@@ -273,7 +273,7 @@ impl Rule {
         });
         let of_actions = self.actions().iter().filter_map(|action| match action {
             Action::JumpBy { map, .. } => Some(map.as_str()),
-            Action::NoteFlow(_, set) | Action::RenewDest(_, set) => Some(set.as_str()),
+            Action::NoteFlow(_, set) | Action::RenewDest(_, set) | Action::RenewSource(_, set) => Some(set.as_str()),
             Action::NoteConnection(_, set) | Action::ForgetConnection(_, set) => Some(set.as_str()),
             Action::RenewLiveness => Some(sets::LIVENESS),
             Action::NoteJudged(family) => Some(sets::judged(*family)),
@@ -521,6 +521,7 @@ pub enum Action {
     NoteFlow(FlowKey, String),
     /// Adds the packet's destination to the named set, or renews its element.
     RenewDest(Family, String),
+    RenewSource(Family, String),
     /// Does the same with the packet's addresses and ports.
     NoteConnection(Family, String),
     ForgetConnection(Family, String),

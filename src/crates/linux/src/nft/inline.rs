@@ -27,11 +27,18 @@ pub(crate) fn update(netlink: &Netlink, table: &Table) -> Result<(), KernelError
     for chain in &table.chains {
         flush(&mut batch, DELRULE, &chain.name);
     }
-    for set in table.sets.iter().filter(|set| !matches!(set.elements, Elements::Connections { .. })) {
+    for set in table.sets.iter().filter(|set| !is_filled_by_rules(&set.elements)) {
         flush(&mut batch, DELSETELEM, &set.name);
     }
     add_contents(&mut batch, table);
     commit(batch, netlink, "updating table arctic_inline")
+}
+
+fn is_filled_by_rules(elements: &Elements) -> bool {
+    match elements {
+        Elements::Addresses { timeout, .. } => !timeout.is_zero(),
+        _ => matches!(elements, Elements::Connections { .. }),
+    }
 }
 
 /// Replaces the whole table.

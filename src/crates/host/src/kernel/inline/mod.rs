@@ -44,6 +44,8 @@ pub struct SetNames {
     pub sending: String,
     /// The UDP flows that have begun with an arriving datagram. Behind NAT, their sender may be another machine than the peer.
     pub arrived: String,
+    /// The remote addresses of the connections in `busy`, `wire` and `kept`. The packets of other addresses skip those lookups.
+    pinned: String,
     /// The connections with [`Pin::Busy`] or [`Pin::Held`]. Their arriving segments name them, as in the following sets.
     busy: String,
     /// The connections with [`Pin::Held`]. They stay until an agent removes them.
@@ -65,10 +67,10 @@ fn carries_at_most(family: Family, bytes: usize) -> Match {
 }
 
 pub fn names(family: Family) -> SetNames {
-    let [offered, used, taken, sending, arrived, busy, held, wire, kept] =
-        ["offered", "used", "taken", "sending", "arrived", "busy", "held", "wire", "kept"]
+    let [offered, used, taken, sending, arrived, pinned, busy, held, wire, kept] =
+        ["offered", "used", "taken", "sending", "arrived", "pinned", "busy", "held", "wire", "kept"]
             .map(|name| name_in(family, name));
-    SetNames { offered, used, taken, sending, arrived, busy, held, wire, kept }
+    SetNames { offered, used, taken, sending, arrived, pinned, busy, held, wire, kept }
 }
 
 /// Returns the fwmark of the packets that the filter on an uplink redirects. No route of a gateway uses it.
@@ -84,17 +86,13 @@ pub fn table(plan: &WirePlan, mask: MarkMask, user: u32, offloading: &BTreeSet<S
     let mut table = Table {
         name: TABLE,
         sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
-        chains: vec![
-            draft.take(),
-            draft.take_family(Family::V4),
-            draft.take_family(Family::V6),
-            draft.to_peer(),
-            draft.postrouting(),
-            draft.of_peer(Family::V4),
-            draft.of_peer(Family::V6),
-            draft.instructions(),
-            arriving(),
-        ],
+        chains: Family::BOTH
+            .into_iter()
+            .flat_map(|family| {
+                [draft.to_pinned(family), draft.to_peer(family), draft.of_pinned(family), draft.of_peer(family)]
+            })
+            .chain([draft.postrouting(), draft.instructions(), arriving()])
+            .collect(),
     };
     offloaded::add(&mut table, &draft, offloading);
     table
@@ -129,12 +127,13 @@ fn swallow_probes(family: Family) -> [Rule; 2] {
 
 /// Returns the rules that keep the set of the connections on the wire up to date.
 fn follow_wire(family: Family) -> [Rule; 3] {
-    let SetNames { wire, .. } = names(family);
+    let SetNames { pinned, wire, .. } = names(family);
     let forget = |handshake| {
         let action = Action::ForgetConnection(family, wire.clone());
         Rule::new([Match::Family(family), handshake], action, "judge a new connection by itself")
     };
-    let renew = Action::NoteConnection(family, wire.clone());
+    let renew =
+        Action::Sequence(vec![Action::NoteConnection(family, wire.clone()), Action::RenewSource(family, pinned)]);
     [
         forget(Match::Opening),
         forget(Match::Answering),
@@ -154,13 +153,19 @@ fn note_arrival(family: Family) -> [Rule; 3] {
     ]
 }
 
-/// Returns the rules for a connection that has a pin. `busy` is what happens to its segments while the agent runs.
-fn pinned(family: Family, is_reversed: bool, busy: Action) -> [Rule; 2] {
-    let is_in = |set: String| is_in(family, &set, is_reversed);
-    [
-        Rule::new(is_in(names(family).busy), busy, "leave a connection with early ACKs to the agent"),
-        Rule::new(is_in(names(family).held), Action::Drop, "stop a connection whose acknowledged bytes may be lost"),
-    ]
+/// Returns the rule for the segments of a connection with a burst, while the agent runs.
+fn leave_busy_to_agent(family: Family, is_reversed: bool, action: Action) -> Rule {
+    Rule::new(
+        is_in(family, &names(family).busy, is_reversed),
+        action,
+        "leave a connection with early ACKs to the agent",
+    )
+}
+
+/// Returns the rule for such a connection once the agent has gone. It also applies after the address has left the set `pinned`.
+fn stop_held(family: Family, is_reversed: bool) -> Rule {
+    let is_held = is_in(family, &names(family).held, is_reversed);
+    Rule::new(is_held, Action::Drop, "stop a connection whose acknowledged bytes may be lost")
 }
 
 struct Draft<'a> {
@@ -170,8 +175,8 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn sets(&self, family: Family) -> [Set; 10] {
-        let SetNames { offered, used, taken, sending, arrived, busy, held, wire, kept } = names(family);
+    fn sets(&self, family: Family) -> [Set; 11] {
+        let SetNames { offered, used, taken, sending, arrived, pinned, busy, held, wire, kept } = names(family);
         let remote = Vec::from_iter(self.plan.remote.iter().copied().filter(|address| Family::of(*address) == family));
         let pairs = self.plan.taken.iter().copied().filter(|(local, _)| Family::of(*local) == family);
         let ports = self.plan.peer_ports.iter().filter(|(_, at)| Family::of(at.ip()) == family);
@@ -182,6 +187,7 @@ impl Draft<'_> {
             Set::new(&taken, Elements::Pairs(family, pairs.collect())),
             Set::new(&sending, Elements::Connections { family, timeout: SENDING_FOR }),
             Set::new(&arrived, Elements::Connections { family, timeout: SENDING_FOR }),
+            Set::new(&pinned, Elements::Addresses { family, addresses: vec![], timeout: WIRE_FOR }),
             Set::new(&busy, Elements::Connections { family, timeout: LEASE }),
             Set::new(&held, Elements::Connections { family, timeout: Duration::ZERO }),
             Set::new(&wire, Elements::Connections { family, timeout: WIRE_FOR }),
@@ -215,50 +221,46 @@ impl Draft<'_> {
     fn postrouting(&self) -> Chain {
         let mut rules =
             Vec::from_iter(self.interfaces().into_iter().map(|interface| self.forget_inner_mark(interface)));
-        for family in Family::BOTH {
-            let is_offered = Match::DestIn(family, names(family).offered);
-            rules.push(Rule::new([is_offered], Action::goto("to_peer"), "examine a packet for an inline server"));
+        for (interface, family) in
+            self.interfaces().into_iter().flat_map(|name| Family::BOTH.map(|family| (name, family)))
+        {
+            rules.push(Rule::new(
+                [Match::DestIn(family, names(family).offered), Match::LeavesBy(interface.to_owned())],
+                Action::goto(&name_in(family, "to_peer")),
+                "examine a packet for an inline server",
+            ));
         }
         Chain::base("postrouting", ChainKind::Filter, Hook::Postrouting, LAST, rules)
     }
 
-    fn to_peer(&self) -> Chain {
-        let take = |interface: &str| {
-            let is_inline = Match::LeavesBy(interface.to_owned());
-            Rule::new([is_inline], Action::goto("take"), "take packets only from an inline interface")
-        };
-        Chain::regular("to_peer", self.interfaces().into_iter().map(take).collect())
-    }
-
-    fn take(&self) -> Chain {
+    /// All traffic to a neighbour on the wire passes this chain, so each further rule slows it down.
+    fn to_peer(&self, family: Family) -> Chain {
+        let SetNames { used, pinned, .. } = names(family);
         let is_probe = Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: CAPTURE_PROBE };
         let mut rules = vec![Rule::new(
             [is_probe, Match::SocketUser(self.user), Match::Alive],
             self.capture(),
             "return the agent's capture probe",
         )];
-        rules.extend(self.exemptions());
-        rules.extend(
-            Family::BOTH.map(|family| Rule::new([Match::Family(family)], Action::goto(&name_in(family, "take")), "")),
-        );
-        Chain::regular("take", rules)
+        rules.extend(self.exemptions(family));
+
+        rules.extend([
+            Rule::new([Match::Family(family)], Action::RenewDest(family, used), "note that programs use the address"),
+            Rule::new([Match::DestIn(family, pinned)], Action::goto(&name_in(family, "to_pinned")), ""),
+            stop_held(family, true),
+        ]);
+        rules.extend(self.take_by_addresses(family));
+        Chain::regular(&name_in(family, "to_peer"), rules)
     }
 
-    fn take_family(&self, family: Family) -> Chain {
-        let SetNames { used, taken, sending, wire, kept, .. } = names(family);
+    fn to_pinned(&self, family: Family) -> Chain {
+        let SetNames { wire, kept, .. } = names(family);
         let [is_tcp, is_on_wire] = is_in(family, &wire, true);
         let [_, is_kept] = is_in(family, &kept, true);
-        let is_taken = Match::EndsIn(family, taken);
-        // `note_arrival` must also know the flows that begin on the wire.
-        let is_followed = if self.plan.has_remote_behind_nat { Match::Family(family) } else { is_taken.clone() };
 
-        let mut rules = vec![Rule::new(
-            [Match::Family(family)],
-            Action::RenewDest(family, used),
-            "note that programs use the address",
-        )];
-        rules.extend(pinned(family, true, self.capture()));
-        rules.extend([
+        let mut rules = vec![
+            leave_busy_to_agent(family, true, self.capture()),
+            stop_held(family, true),
             Rule::new(
                 [is_tcp.clone(), is_on_wire, Match::NotOpening],
                 Action::Accept,
@@ -269,6 +271,18 @@ impl Draft<'_> {
                 self.capture(),
                 "take a connection that the wire might not pass",
             ),
+        ];
+        rules.extend(self.take_by_addresses(family));
+        Chain::regular(&name_in(family, "to_pinned"), rules)
+    }
+
+    /// Returns the rules for a leaving packet that no pin decides.
+    fn take_by_addresses(&self, family: Family) -> [Rule; 2] {
+        let SetNames { taken, sending, .. } = names(family);
+        let is_taken = Match::EndsIn(family, taken);
+        // `note_arrival` must also know the flows that begin on the wire.
+        let is_followed = if self.plan.has_remote_behind_nat { Match::Family(family) } else { is_taken.clone() };
+        [
             Rule::new(
                 [Match::Protocol(UDP), is_followed],
                 Action::NoteConnection(family, sending),
@@ -279,11 +293,10 @@ impl Draft<'_> {
                 self.capture(),
                 "let the interface's filter take the packet while the lease lasts",
             ),
-        ]);
-        Chain::regular(&name_in(family, "take"), rules)
+        ]
     }
 
-    fn exemptions(&self) -> Vec<Rule> {
+    fn exemptions(&self, family: Family) -> Vec<Rule> {
         let purpose = "leave Arctic's packets on the wire";
         // The mark alone proves nothing. A firewall may save it with a tunnel's connection, and give it to all that the tunnel carries.
         let is_own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
@@ -293,20 +306,35 @@ impl Draft<'_> {
         for &(protocol, port) in &self.plan.own_ports {
             rules.push(Rule::new([Match::Protocol(protocol), Match::SourcePort(port)], Action::Accept, purpose));
         }
-        rules.extend(Family::BOTH.map(|family| Rule::new([Match::PeerSocket(family)], Action::Accept, purpose)));
-        rules.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "leave neighbour discovery on the wire"));
+        rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, purpose));
+        if family == Family::V6 {
+            rules.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "leave neighbour discovery on the wire"));
+        }
         rules
     }
 
     fn of_peer(&self, family: Family) -> Chain {
         // An instruction is a bare TCP header, so no packet with data or timestamps needs to pass its rules.
         let is_short = carries_at_most(family, TCP_HEADER_BYTES);
+        let is_pinned = Match::SourceIn(family, names(family).pinned);
+
         let mut rules = vec![Rule::new([is_short], Action::Jump("instruction".to_owned()), "")];
         rules.extend(swallow_probes(family));
-        rules.extend(pinned(family, false, Action::Accept));
-        rules.extend(follow_wire(family));
-        rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
+        rules.push(Rule::new([is_pinned], Action::goto(&name_in(family, "from_pinned")), ""));
+        rules.push(stop_held(family, false));
+        rules.extend(self.note_arrival(family));
         Chain::regular(&name_in(family, "from_peer"), rules)
+    }
+
+    fn of_pinned(&self, family: Family) -> Chain {
+        let mut rules = vec![leave_busy_to_agent(family, false, Action::Accept), stop_held(family, false)];
+        rules.extend(follow_wire(family));
+        rules.extend(self.note_arrival(family));
+        Chain::regular(&name_in(family, "from_pinned"), rules)
+    }
+
+    fn note_arrival(&self, family: Family) -> impl Iterator<Item = Rule> {
+        self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten()
     }
 
     fn instructions(&self) -> Chain {
@@ -328,7 +356,7 @@ impl Draft<'_> {
     fn set_pin(&self, family: Family, pin: Pin) -> Rule {
         let [note, forget] =
             [Action::NoteConnection, Action::ForgetConnection].map(|action| move |set| action(family, set));
-        let SetNames { busy, held, wire, kept, .. } = names(family);
+        let SetNames { pinned, busy, held, wire, kept, .. } = names(family);
         let mut actions = match pin {
             Pin::Free => vec![forget(busy), forget(held)],
             Pin::Busy => vec![note(busy), forget(held)],
@@ -337,6 +365,9 @@ impl Draft<'_> {
             Pin::Kept => vec![forget(wire), note(kept)],
             Pin::Released => vec![forget(wire), forget(kept)],
         };
+        if !matches!(pin, Pin::Free | Pin::Released) {
+            actions.insert(0, Action::RenewSource(family, pinned));
+        }
         actions.push(Action::Drop);
         Rule::new(
             [Match::Family(family), has_password(pin.password(self.plan.secret))],

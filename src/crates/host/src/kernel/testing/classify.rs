@@ -266,6 +266,7 @@ impl<'a> Walk<'a> {
             | Action::NoteJudged(_)
             | Action::NoteFlow(..)
             | Action::RenewDest(..)
+            | Action::RenewSource(..)
             | Action::NoteConnection(..)
             | Action::ForgetConnection(..)
             | Action::RestoreAddresses(_)

@@ -241,6 +241,7 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::Count(counter) => format!("counter name {counter:?}"),
         Action::NoteJudged(family) => format!("update @{} {{ {} }}", sets::judged(*family), both_ends(*family)),
         Action::RenewDest(family, set) => format!("update @{set} {{ {} daddr }}", ip(*family)),
+        Action::RenewSource(family, set) => format!("update @{set} {{ {} saddr }}", ip(*family)),
         Action::NoteConnection(family, set) => format!("update @{set} {{ {} }}", both_ends(*family)),
         Action::ForgetConnection(family, set) => format!("delete @{set} {{ {} }}", both_ends(*family)),
         Action::NoteFlow(key, set) => format!("update @{set} {{ {} }}", flow(*key)),

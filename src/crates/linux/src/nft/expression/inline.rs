@@ -49,6 +49,11 @@ impl Expressions {
         self.update_set(set, None);
     }
 
+    pub(super) fn renew_source(&mut self, family: Family, set: &str) {
+        self.key_address(family, SOURCE);
+        self.update_set(set, None);
+    }
+
     pub(super) fn note_connection(&mut self, family: Family, set: &str) {
         self.both_ends(family);
         self.update_set(set, None);

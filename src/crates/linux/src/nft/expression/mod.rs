@@ -605,6 +605,7 @@ impl Expressions {
             Action::NoteConnection(family, set) => self.note_connection(*family, set),
             Action::ForgetConnection(family, set) => self.forget_connection(*family, set),
             Action::RenewDest(family, set) => self.renew_dest(*family, set),
+            Action::RenewSource(family, set) => self.renew_source(*family, set),
             Action::NoteFlow(key, set) => self.note_flow(*key, set),
             Action::RestoreAddresses(family) => self.restore_addresses(*family),
             Action::RestorePorts => self.restore_ports(),
