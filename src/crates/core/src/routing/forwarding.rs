@@ -116,6 +116,12 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
+    /// Returns whether this host and a peer tell each other about throttled UDP. Inline servers without `carry_near` need not,
+    /// because the finding of either one moves their traffic to the wire.
+    pub fn shares_throttle_with(&self, peer: PeerId) -> bool {
+        self.inline.peers.contains_key(&peer) && self.inline.carries_near(peer) && !self.earlier_peers.contains(&peer)
+    }
+
     pub fn avoids_metered(&self, service: ServiceId) -> bool {
         self.services.get(&service).is_some_and(|service| service.avoids_metered)
     }

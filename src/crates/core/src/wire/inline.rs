@@ -6,6 +6,7 @@
 //! | The capture probe | Like a challenge, but its sender captures it | `magic:8` |
 //! | [`Report`] | A datagram of the session | `magic:8 stance:u8 has_echo:u8 nonce:16`, then `length:u8 address` for each address |
 //! | [`Echo`] | A datagram of the session | `magic:8 nonce:16` |
+//! | [`UdpLimit`] | A datagram of the session | `magic:8 is_to_receiver:u8 bytes_per_s:u64` |
 //! | A probe | Plain IP, with the addresses and ports of a flow | The headers of one of its packets, with [`PROBE_ID`] |
 //! | [`Verdict`] | A datagram of the session | `magic:8 kind:u8 routers:u8 protocol:u8`, then the [ends](put_ends) of its flow |
 //! | [`Notice`] | A datagram of the session | `magic:8 kind:u8`, then the [ends](put_ends) of its connection |
@@ -22,6 +23,7 @@ const CHALLENGE: &[u8] = b"\0ac\0addr";
 const REPORT: &[u8] = b"\0ac\0wire";
 const NOTICE: &[u8] = b"\0ac\0lost";
 const ECHO: &[u8] = b"\0ac\0echo";
+const UDP_LIMIT: &[u8] = b"\0ac\0rate";
 const VERDICT: &[u8] = b"\0ac\0flow";
 /// The size of a large challenge, which is the UDP payload of the smallest packet that IPv6 must pass.
 const LARGE_CHALLENGE_BYTES: usize = 1232;
@@ -93,6 +95,25 @@ impl Echo {
 
     pub fn decode(datagram: &[u8]) -> Option<Self> {
         Some(Self(*datagram.strip_prefix(ECHO)?.first_chunk()?))
+    }
+}
+
+/// The limit on UDP that an agent has found between itself and a peer. A rate of zero means that it knows of none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct UdpLimit {
+    /// Whether the limit is in the direction of this message.
+    pub is_to_receiver: bool,
+    pub bytes_per_s: u64,
+}
+
+impl UdpLimit {
+    pub fn encode(self) -> Vec<u8> {
+        [UDP_LIMIT, &[self.is_to_receiver.into()], &self.bytes_per_s.to_be_bytes()].concat()
+    }
+
+    pub fn decode(datagram: &[u8]) -> Option<Self> {
+        let (&direction, rate) = datagram.strip_prefix(UDP_LIMIT)?.split_first()?;
+        Some(Self { is_to_receiver: direction != 0, bytes_per_s: u64::from_be_bytes(*rate.first_chunk()?) })
     }
 }
 
@@ -364,6 +385,11 @@ mod tests {
         let bytes = report.encode();
         assert_eq!(Report::decode(&bytes), Some(report));
         assert_eq!(Report::decode(&bytes[..bytes.len() - 1]), None);
+
+        let limit = UdpLimit { is_to_receiver: true, bytes_per_s: 282_640 };
+        let bytes = limit.encode();
+        assert_eq!(UdpLimit::decode(&bytes), Some(limit));
+        assert_eq!(UdpLimit::decode(&bytes[..bytes.len() - 1]), None);
     }
 
     #[test]

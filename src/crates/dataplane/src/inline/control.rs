@@ -133,10 +133,13 @@ impl Running {
             active,
             used,
             sessions: forwarding.inline.peers.keys().filter_map(|id| Some((*id, self.measure(*id)?))).collect(),
+            throttles: (forwarding.inline.peers.keys())
+                .filter_map(|id| Some((*id, self.source.chooser.own_throttle(*id)?)))
+                .collect(),
         };
 
         let mut control = lock(&self.control);
-        let Step { mut plan, challenges, reports, states, remotes, credible, known_mtu, is_awake } =
+        let Step { mut plan, challenges, reports, udp_limits, states, remotes, credible, known_mtu, is_awake } =
             control.step(&facts);
         for (id, peer) in
             control.peers.iter_mut().filter(|(_, peer)| !peer.session.as_ref().is_some_and(Retained::is_current))
@@ -169,6 +172,7 @@ impl Running {
             sessions.send_plain(remote, &challenge.encode());
         }
         reports.iter().for_each(|(peer, report)| self.send_message(*peer, &report.encode()));
+        udp_limits.iter().for_each(|(peer, limit)| self.send_message(*peer, &limit.encode()));
         is_awake
     }
 

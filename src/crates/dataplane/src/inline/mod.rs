@@ -13,6 +13,7 @@ mod packets;
 mod plans;
 mod segments;
 mod streams;
+mod throttles;
 
 use crate::{
     lifecycle::Phase,

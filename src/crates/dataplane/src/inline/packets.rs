@@ -19,7 +19,7 @@ use arctic_core::{
     model::{CollectMap, PeerId, ServiceId, TrafficClass, lock},
     routing::{Forwarding, InlineHost},
     wire::{
-        inline::{CAPTURE_PROBE, Echo, Flow, Notice, Report, Tag, Verdict},
+        inline::{CAPTURE_PROBE, Echo, Flow, Notice, Report, Tag, UdpLimit, Verdict},
         ip::{TCP, TcpEnds, UDP},
     },
 };
@@ -354,6 +354,8 @@ impl Running {
                     self.handle_echo(peer, nonce);
                 } else if let Some((verdict, flow)) = Verdict::decode(bytes) {
                     self.handle_verdict(out, peer, verdict, flow);
+                } else if let Some(limit) = UdpLimit::decode(bytes) {
+                    self.handle_udp_limit(peer, limit);
                 } else if Report::is_one(bytes) {
                     self.handle_report(peer, bytes);
                 } else if let Some((notice, ends)) = Notice::decode(bytes) {

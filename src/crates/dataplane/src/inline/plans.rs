@@ -1,17 +1,17 @@
 //! Turns what the challenges and reports have shown into a plan for the wire. It does no I/O.
 
-use super::{admission::Remote, connections::Route};
+use super::{admission::Remote, connections::Route, throttles::ToldThrottle};
 use crate::session::Retained;
 use arctic_core::{
     model::{Mono, OnWire, PeerId, Rng},
     routing::{Forwarding, InlineHost, InlinePeer, agent_ports},
     wire::{
-        inline::{AddressChallenge, Asked, Report, Stance},
+        inline::{AddressChallenge, Asked, Report, Stance, UdpLimit},
         ip::{TCP, UDP},
     },
 };
 use arctic_host::{
-    env::{DELIVERY_MAX, EngineSetup},
+    env::{DELIVERY_MAX, EngineSetup, Throttle},
     inline::WirePlan,
 };
 use arctic_transport::inline::{
@@ -56,6 +56,7 @@ pub(super) struct Peer {
     pub told: (Report, u32),
     /// How often that report is still to be sent, and when it last was.
     repeats: (u8, Mono),
+    told_throttle: ToldThrottle,
     paused_at: Option<Mono>,
     round_trip: Duration,
 }
@@ -74,6 +75,8 @@ pub(super) struct Facts<'a> {
     pub used: BTreeSet<IpAddr>,
     /// What each session that works by UDP knows about its path, with its smoothed RTT.
     pub sessions: BTreeMap<PeerId, (Measured, Duration)>,
+    /// The limits on UDP that this agent has found itself.
+    pub throttles: BTreeMap<PeerId, Throttle>,
 }
 
 /// What one step of the control loop has decided.
@@ -82,6 +85,7 @@ pub(super) struct Step {
     pub plan: WirePlan,
     pub challenges: Vec<(SocketAddr, AddressChallenge)>,
     pub reports: Vec<(PeerId, Report)>,
+    pub udp_limits: Vec<(PeerId, UdpLimit)>,
     pub states: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
     pub remotes: BTreeMap<IpAddr, Remote>,
     /// The remote addresses that their peers have proven.
@@ -178,6 +182,7 @@ impl Control {
                 step.challenges.push(((address, path.data_ports.iptun).into(), challenge));
             }
             step.reports.extend(peer.poll_report(facts.now, self.is_stopping).map(|report| (id, report)));
+            step.udp_limits.extend(peer.poll_udp_limit(id, facts).map(|limit| (id, limit)));
             step.is_awake |= peer.repeats.0 > 0 || peer.neighbour.is_awake(facts.now);
 
             let sockets = |remote: IpAddr| {
@@ -219,6 +224,13 @@ impl Peer {
         }
         self.repeats = (self.repeats.0 - 1, now);
         Some(self.told.0.clone())
+    }
+
+    fn poll_udp_limit(&mut self, id: PeerId, facts: &Facts<'_>) -> Option<UdpLimit> {
+        if !facts.forwarding.shares_throttle_with(id) || self.neighbour.awake_addresses(facts.now).next().is_none() {
+            return None;
+        }
+        self.told_throttle.poll(facts.now, facts.throttles.get(&id).copied())
     }
 
     /// Adds the peer's addresses to a step.

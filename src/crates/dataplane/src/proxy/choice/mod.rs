@@ -110,6 +110,15 @@ impl Chooser {
         lock(&self.targets).entry(peer).or_default().selector.throttle = throttle;
     }
 
+    /// Returns the limit that this agent has found itself.
+    pub(crate) fn own_throttle(&self, peer: PeerId) -> Option<Throttle> {
+        lock(&self.targets).get(&peer)?.selector.throttle
+    }
+
+    pub(crate) fn set_peers_throttle(&self, peer: PeerId, throttle: Option<Throttle>) {
+        lock(&self.targets).entry(peer).or_default().selector.peers_throttle = throttle;
+    }
+
     /// Returns the meter that all flows to a target peer over `tcp` share.
     pub(super) fn tcp_meter(&self, peer: PeerId) -> Arc<Meter> {
         lock(&self.targets).entry(peer).or_default().tcp_meter.clone()
@@ -129,6 +138,11 @@ impl Chooser {
         if udp.is_none() && self.sessions.opens_on_demand(peer) {
             return Some(Reason::OnDemand);
         }
-        Some(lock(&self.targets).entry(peer).or_default().selector.select(udp))
+
+        let is_shared = self.forwarding.borrow().shares_throttle_with(peer);
+        let targets = &mut *lock(&self.targets);
+        let selector = &mut targets.entry(peer).or_default().selector;
+        selector.peers_throttle.take_if(|_| !is_shared);
+        Some(selector.select(udp))
     }
 }

@@ -69,6 +69,8 @@ impl fmt::Display for Reason {
 #[derive(Default)]
 pub(super) struct Selector {
     pub throttle: Option<Throttle>,
+    /// What the target peer has found, if it is an inline server.
+    pub peers_throttle: Option<Throttle>,
     is_far: bool,
 }
 
@@ -87,7 +89,7 @@ impl Selector {
             return Reason::Silent;
         }
         self.is_far = round_trip >= if self.is_far { NEAR } else { FAR };
-        match self.throttle {
+        match self.throttle.or(self.peers_throttle) {
             _ if lacks_tcp => Reason::NoTcp,
             _ if !self.is_far && !bypasses_relay => Reason::Near(round_trip),
             Some(throttle) => Reason::Throttled(throttle),
