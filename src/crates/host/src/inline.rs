@@ -29,7 +29,7 @@ pub struct WirePlan {
     pub has_remote_behind_nat: bool,
     /// The local and the remote address of the packets to capture.
     pub taken: BTreeSet<(IpAddr, IpAddr)>,
-    /// The remote addresses that are not taken, but whose bursts have yet to end.
+    /// The remote addresses whose bursts have yet to end, or to be reset, whether they are taken or not.
     pub draining: BTreeSet<IpAddr>,
     /// The protocols and ports of this agent, whose packets stay on the wire.
     pub own_ports: BTreeSet<(u8, u16)>,

@@ -158,6 +158,7 @@ impl Running {
         drop(policy);
 
         plan.remote.extend(lost.iter().map(|ends| ends.remote.ip()));
+        plan.draining.extend(lost.iter().map(|ends| ends.remote.ip()));
         plan.secret = self.secret;
         plan.has_predecessor = sessions.has_predecessor();
         self.reset_lost(lost);

@@ -273,7 +273,8 @@ impl Rule {
         });
         let of_actions = self.actions().iter().filter_map(|action| match action {
             Action::JumpBy { map, .. } => Some(map.as_str()),
-            Action::NoteFlow(_, set) | Action::RenewDest(_, set) | Action::RenewSource(_, set) => Some(set.as_str()),
+            Action::NoteFlow(_, set) | Action::RenewDest(_, set) => Some(set.as_str()),
+            Action::RenewSource(_, set) | Action::ForgetSource(_, set) => Some(set.as_str()),
             Action::NoteConnection(_, set) | Action::ForgetConnection(_, set) => Some(set.as_str()),
             Action::RenewLiveness => Some(sets::LIVENESS),
             Action::NoteJudged(family) => Some(sets::judged(*family)),
@@ -426,6 +427,7 @@ pub enum Match {
     NoLongerThan(u32),
     /// The packet has this identification of IPv4, or this flow label of IPv6.
     Identified(Family, u16),
+    NotIdentified(Family, u16),
     /// The name of the interface on which the packet has arrived begins with this text.
     EnteredByNameWith(&'static str),
     /// The TCP segment has the option with this number.
@@ -522,7 +524,8 @@ pub enum Action {
     /// Adds the packet's destination to the named set, or renews its element.
     RenewDest(Family, String),
     RenewSource(Family, String),
-    /// Does the same with the packet's addresses and ports.
+    ForgetSource(Family, String),
+    /// Adds the packet's addresses and ports to the named set, or renews their element.
     NoteConnection(Family, String),
     ForgetConnection(Family, String),
     /// Gives the packet the addresses that its flow had before NAT. The packet must then be dropped.

@@ -12,8 +12,8 @@ use arctic_core::wire::{
     ip::{self, TcpEnds, octets},
 };
 use arctic_host::kernel::{
-    Elements, Family, KernelError, Table,
-    inline::{TABLE, names},
+    Family, KernelError, Table,
+    inline::{TABLE, names, outlasts_plans},
 };
 use std::{
     collections::BTreeSet,
@@ -27,18 +27,11 @@ pub(crate) fn update(netlink: &Netlink, table: &Table) -> Result<(), KernelError
     for chain in &table.chains {
         flush(&mut batch, DELRULE, &chain.name);
     }
-    for set in table.sets.iter().filter(|set| !is_filled_by_rules(&set.elements)) {
+    for set in table.sets.iter().filter(|set| !outlasts_plans(set)) {
         flush(&mut batch, DELSETELEM, &set.name);
     }
     add_contents(&mut batch, table);
     commit(batch, netlink, "updating table arctic_inline")
-}
-
-fn is_filled_by_rules(elements: &Elements) -> bool {
-    match elements {
-        Elements::Addresses { timeout, .. } => !timeout.is_zero(),
-        _ => matches!(elements, Elements::Connections { .. }),
-    }
 }
 
 /// Replaces the whole table.

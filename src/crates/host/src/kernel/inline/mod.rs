@@ -8,7 +8,7 @@ use arctic_core::wire::{
     inline::{CAPTURE_PROBE, PROBE_ID, Pin, SHORT_PROBE_BYTES, lease_password},
     ip::{TCP, UDP},
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 pub const TABLE: &str = "arctic_inline";
 const ARRIVING: &str = "arriving";
@@ -26,6 +26,8 @@ pub const PROBES_GROUP: u16 = 61_004;
 pub const DEVICE_NAME_START: &str = "arctic-w";
 /// The agent reads the used addresses once a second.
 pub const USED_FOR: Duration = Duration::from_secs(2);
+/// How long an address skips the rules. Its next packet then passes them again, which keeps the address in the set `used`.
+const PLAIN_FOR: Duration = Duration::from_millis(500);
 /// How long a pin lasts that neither the agent nor, on the wire, a segment renews.
 const KEPT_FOR: Duration = Duration::from_secs(150);
 const WIRE_FOR: Duration = Duration::from_secs(300);
@@ -38,13 +40,17 @@ pub struct SetNames {
     offered: String,
     /// Those of them to which programs have just sent.
     pub used: String,
+    /// Those that have just been found to have nothing taken and nothing pinned. Their packets skip all other rules.
+    plain: String,
+    /// The remote addresses that are taken or draining.
+    carried: String,
     /// The local and the remote address of the packets to take.
     pub taken: String,
     /// The captured UDP flows, as their leaving datagrams name them. The next process of a reload needs them.
     pub sending: String,
     /// The UDP flows that have begun with an arriving datagram. Behind NAT, their sender may be another machine than the peer.
     pub arrived: String,
-    /// The remote addresses of the connections in `busy`, `wire` and `kept`. The packets of other addresses skip those lookups.
+    /// The remote addresses of the connections in `busy`, `wire` and `kept`.
     pinned: String,
     /// The connections with [`Pin::Busy`] or [`Pin::Held`]. Their arriving segments name them, as in the following sets.
     busy: String,
@@ -60,17 +66,28 @@ fn name_in(family: Family, name: &str) -> String {
     format!("{name}{}", if family == Family::V4 { 4 } else { 6 })
 }
 
-/// Returns the condition for a packet that has at most so many bytes after its IP header.
-fn carries_at_most(family: Family, bytes: usize) -> Match {
+/// Returns the length of a packet that has so many bytes after its IP header.
+fn packet_bytes(family: Family, bytes: usize) -> u32 {
     let header_bytes = if family == Family::V4 { 20 } else { 40 };
-    Match::NoLongerThan((header_bytes + bytes) as u32)
+    (header_bytes + bytes) as u32
+}
+
+fn carries_at_most(family: Family, bytes: usize) -> Match {
+    Match::NoLongerThan(packet_bytes(family, bytes))
 }
 
 pub fn names(family: Family) -> SetNames {
-    let [offered, used, taken, sending, arrived, pinned, busy, held, wire, kept] =
-        ["offered", "used", "taken", "sending", "arrived", "pinned", "busy", "held", "wire", "kept"]
-            .map(|name| name_in(family, name));
-    SetNames { offered, used, taken, sending, arrived, pinned, busy, held, wire, kept }
+    let [offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept] = [
+        "offered", "used", "plain", "carried", "taken", "sending", "arrived", "pinned", "busy", "held", "wire", "kept",
+    ]
+    .map(|name| name_in(family, name));
+    SetNames { offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept }
+}
+
+/// Returns whether a set keeps its elements when the table gets a new plan.
+pub fn outlasts_plans(set: &Set) -> bool {
+    matches!(set.elements, Elements::Connections { .. })
+        || Family::BOTH.iter().any(|family| names(*family).pinned == set.name)
 }
 
 /// Returns the fwmark of the packets that the filter on an uplink redirects. No route of a gateway uses it.
@@ -86,29 +103,18 @@ pub fn table(plan: &WirePlan, mask: MarkMask, user: u32, offloading: &BTreeSet<S
     let mut table = Table {
         name: TABLE,
         sets: Family::BOTH.into_iter().flat_map(|family| draft.sets(family)).chain([lease]).collect(),
-        chains: Family::BOTH
-            .into_iter()
-            .flat_map(|family| {
-                [draft.to_pinned(family), draft.to_peer(family), draft.of_pinned(family), draft.of_peer(family)]
-            })
-            .chain([draft.postrouting(), draft.instructions(), arriving()])
-            .collect(),
+        chains: vec![
+            draft.to_peer(Family::V4),
+            draft.to_peer(Family::V6),
+            draft.postrouting(),
+            draft.of_peer(Family::V4),
+            draft.of_peer(Family::V6),
+            draft.instructions(),
+            draft.arriving(),
+        ],
     };
     offloaded::add(&mut table, &draft, offloading);
     table
-}
-
-fn arriving() -> Chain {
-    let misplaced = Rule::new(
-        [Match::EnteredByNameWith(DEVICE_NAME_START)],
-        Action::Drop,
-        "discard a packet that has missed the filter which leads it to the uplink",
-    );
-    let of_peers = Family::BOTH.map(|family| {
-        let is_offered = Match::SourceIn(family, names(family).offered);
-        Rule::new([is_offered], Action::goto(&name_in(family, "from_peer")), "examine a packet of an inline server")
-    });
-    Chain::base(ARRIVING, ChainKind::Filter, Hook::Prerouting, FIRST, [misplaced].into_iter().chain(of_peers).collect())
 }
 
 fn is_in(family: Family, set: &str, is_reversed: bool) -> [Match; 2] {
@@ -153,19 +159,28 @@ fn note_arrival(family: Family) -> [Rule; 3] {
     ]
 }
 
-/// Returns the rule for the segments of a connection with a burst, while the agent runs.
-fn leave_busy_to_agent(family: Family, is_reversed: bool, action: Action) -> Rule {
-    Rule::new(
-        is_in(family, &names(family).busy, is_reversed),
-        action,
-        "leave a connection with early ACKs to the agent",
-    )
+/// Returns the rules for a connection that has a pin. `busy` is what happens to its segments while the agent runs.
+fn follow_bursts(family: Family, is_reversed: bool, busy: Action) -> [Rule; 2] {
+    let is_in = |set: String| is_in(family, &set, is_reversed);
+    [
+        Rule::new(is_in(names(family).busy), busy, "leave a connection with early ACKs to the agent"),
+        Rule::new(is_in(names(family).held), Action::Drop, "stop a connection whose acknowledged bytes may be lost"),
+    ]
 }
 
-/// Returns the rule for such a connection once the agent has gone. It also applies after the address has left the set `pinned`.
-fn stop_held(family: Family, is_reversed: bool) -> Rule {
-    let is_held = is_in(family, &names(family).held, is_reversed);
-    Rule::new(is_held, Action::Drop, "stop a connection whose acknowledged bytes may be lost")
+/// Returns the last rules for a leaving packet. Only a living agent vouches for `carried`, which covers the connections in `held`.
+fn note_plain(family: Family) -> [Rule; 3] {
+    let SetNames { plain, carried, pinned, .. } = names(family);
+    let purpose = "go on examining the address";
+    [
+        Rule::new([Match::DestIn(family, carried)], Action::Accept, purpose),
+        Rule::new([Match::DestIn(family, pinned)], Action::Accept, purpose),
+        Rule::new(
+            [Match::Family(family), Match::Alive],
+            Action::RenewDest(family, plain),
+            "note that the address stays on the wire",
+        ),
+    ]
 }
 
 struct Draft<'a> {
@@ -175,8 +190,9 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn sets(&self, family: Family) -> [Set; 11] {
-        let SetNames { offered, used, taken, sending, arrived, pinned, busy, held, wire, kept } = names(family);
+    fn sets(&self, family: Family) -> [Set; 13] {
+        let SetNames { offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept } =
+            names(family);
         let remote = Vec::from_iter(self.plan.remote.iter().copied().filter(|address| Family::of(*address) == family));
         let pairs = self.plan.taken.iter().copied().filter(|(local, _)| Family::of(*local) == family);
         let ports = self.plan.peer_ports.iter().filter(|(_, at)| Family::of(at.ip()) == family);
@@ -184,6 +200,11 @@ impl Draft<'_> {
         [
             Set::new(&offered, Elements::Addresses { family, addresses: remote, timeout: Duration::ZERO }),
             Set::new(&used, Elements::Addresses { family, addresses: vec![], timeout: USED_FOR }),
+            Set::new(&plain, Elements::Addresses { family, addresses: vec![], timeout: PLAIN_FOR }),
+            Set::new(
+                &carried,
+                Elements::Addresses { family, addresses: self.carried(family), timeout: Duration::ZERO },
+            ),
             Set::new(&taken, Elements::Pairs(family, pairs.collect())),
             Set::new(&sending, Elements::Connections { family, timeout: SENDING_FOR }),
             Set::new(&arrived, Elements::Connections { family, timeout: SENDING_FOR }),
@@ -197,6 +218,21 @@ impl Draft<'_> {
                 if family == Family::V4 { Elements::PeersV4(ports) } else { Elements::PeersV6(ports) },
             ),
         ]
+    }
+
+    fn carried(&self, family: Family) -> Vec<IpAddr> {
+        let all = self.plan.taken.iter().map(|(_, remote)| remote).chain(&self.plan.draining);
+        BTreeSet::from_iter(all.copied().filter(|address| Family::of(*address) == family)).into_iter().collect()
+    }
+
+    /// Returns the rule that spares the traffic with a neighbour on the wire all further rules.
+    ///
+    /// Instructions and capture probes are too short for it. Behind NAT, `note_arrival` must see all UDP.
+    fn skip_plain(&self, family: Family, is_plain: impl IntoIterator<Item = Match>) -> Rule {
+        let mut matches = Vec::from_iter(is_plain);
+        matches.push(Match::LongerThan(packet_bytes(family, TCP_HEADER_BYTES)));
+        matches.extend(self.plan.has_remote_behind_nat.then_some(Match::ProtocolIsNot(UDP)));
+        Rule { matches, action: Action::Accept, comment: "skip the traffic that stays on the wire".to_owned() }
     }
 
     fn capture(&self) -> Action {
@@ -221,21 +257,21 @@ impl Draft<'_> {
     fn postrouting(&self) -> Chain {
         let mut rules =
             Vec::from_iter(self.interfaces().into_iter().map(|interface| self.forget_inner_mark(interface)));
-        for (interface, family) in
-            self.interfaces().into_iter().flat_map(|name| Family::BOTH.map(|family| (name, family)))
-        {
-            rules.push(Rule::new(
-                [Match::DestIn(family, names(family).offered), Match::LeavesBy(interface.to_owned())],
-                Action::goto(&name_in(family, "to_peer")),
-                "examine a packet for an inline server",
-            ));
+        for family in Family::BOTH {
+            let SetNames { offered, plain, .. } = names(family);
+            rules.push(self.skip_plain(family, [Match::DestIn(family, plain)]));
+            rules.extend(self.interfaces().into_iter().map(|interface| {
+                Rule::new(
+                    [Match::DestIn(family, offered.clone()), Match::LeavesBy(interface.to_owned())],
+                    Action::goto(&name_in(family, "to_peer")),
+                    "examine a packet for an inline server",
+                )
+            }));
         }
         Chain::base("postrouting", ChainKind::Filter, Hook::Postrouting, LAST, rules)
     }
 
-    /// All traffic to a neighbour on the wire passes this chain, so each further rule slows it down.
     fn to_peer(&self, family: Family) -> Chain {
-        let SetNames { used, pinned, .. } = names(family);
         let is_probe = Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: CAPTURE_PROBE };
         let mut rules = vec![Rule::new(
             [is_probe, Match::SocketUser(self.user), Match::Alive],
@@ -244,23 +280,23 @@ impl Draft<'_> {
         )];
         rules.extend(self.exemptions(family));
 
-        rules.extend([
-            Rule::new([Match::Family(family)], Action::RenewDest(family, used), "note that programs use the address"),
-            Rule::new([Match::DestIn(family, pinned)], Action::goto(&name_in(family, "to_pinned")), ""),
-            stop_held(family, true),
-        ]);
-        rules.extend(self.take_by_addresses(family));
+        let note_use = Action::RenewDest(family, names(family).used);
+        rules.push(Rule::new([Match::Family(family)], note_use, "note that programs use the address"));
+        rules.extend(follow_bursts(family, true, self.capture()));
+        rules.extend(self.take(family));
+        rules.extend(note_plain(family));
         Chain::regular(&name_in(family, "to_peer"), rules)
     }
 
-    fn to_pinned(&self, family: Family) -> Chain {
-        let SetNames { wire, kept, .. } = names(family);
+    /// Returns the rules that decide whether a program's packet is taken, unless it belongs to a burst.
+    fn take(&self, family: Family) -> [Rule; 4] {
+        let SetNames { taken, sending, wire, kept, .. } = names(family);
         let [is_tcp, is_on_wire] = is_in(family, &wire, true);
         let [_, is_kept] = is_in(family, &kept, true);
-
-        let mut rules = vec![
-            leave_busy_to_agent(family, true, self.capture()),
-            stop_held(family, true),
+        let is_taken = Match::EndsIn(family, taken);
+        // `note_arrival` must also know the flows that begin on the wire.
+        let is_followed = if self.plan.has_remote_behind_nat { Match::Family(family) } else { is_taken.clone() };
+        [
             Rule::new(
                 [is_tcp.clone(), is_on_wire, Match::NotOpening],
                 Action::Accept,
@@ -271,18 +307,6 @@ impl Draft<'_> {
                 self.capture(),
                 "take a connection that the wire might not pass",
             ),
-        ];
-        rules.extend(self.take_by_addresses(family));
-        Chain::regular(&name_in(family, "to_pinned"), rules)
-    }
-
-    /// Returns the rules for a leaving packet that no pin decides.
-    fn take_by_addresses(&self, family: Family) -> [Rule; 2] {
-        let SetNames { taken, sending, .. } = names(family);
-        let is_taken = Match::EndsIn(family, taken);
-        // `note_arrival` must also know the flows that begin on the wire.
-        let is_followed = if self.plan.has_remote_behind_nat { Match::Family(family) } else { is_taken.clone() };
-        [
             Rule::new(
                 [Match::Protocol(UDP), is_followed],
                 Action::NoteConnection(family, sending),
@@ -313,28 +337,32 @@ impl Draft<'_> {
         rules
     }
 
+    fn arriving(&self) -> Chain {
+        let mut rules = vec![Rule::new(
+            [Match::EnteredByNameWith(DEVICE_NAME_START)],
+            Action::Drop,
+            "discard a packet that has missed the filter which leads it to the uplink",
+        )];
+        for family in Family::BOTH {
+            let SetNames { offered, plain, .. } = names(family);
+            let examine = Action::goto(&name_in(family, "from_peer"));
+            rules.push(
+                self.skip_plain(family, [Match::SourceIn(family, plain), Match::NotIdentified(family, PROBE_ID)]),
+            );
+            rules.push(Rule::new([Match::SourceIn(family, offered)], examine, "examine a packet of an inline server"));
+        }
+        Chain::base(ARRIVING, ChainKind::Filter, Hook::Prerouting, FIRST, rules)
+    }
+
     fn of_peer(&self, family: Family) -> Chain {
         // An instruction is a bare TCP header, so no packet with data or timestamps needs to pass its rules.
         let is_short = carries_at_most(family, TCP_HEADER_BYTES);
-        let is_pinned = Match::SourceIn(family, names(family).pinned);
-
         let mut rules = vec![Rule::new([is_short], Action::Jump("instruction".to_owned()), "")];
         rules.extend(swallow_probes(family));
-        rules.push(Rule::new([is_pinned], Action::goto(&name_in(family, "from_pinned")), ""));
-        rules.push(stop_held(family, false));
-        rules.extend(self.note_arrival(family));
-        Chain::regular(&name_in(family, "from_peer"), rules)
-    }
-
-    fn of_pinned(&self, family: Family) -> Chain {
-        let mut rules = vec![leave_busy_to_agent(family, false, Action::Accept), stop_held(family, false)];
+        rules.extend(follow_bursts(family, false, Action::Accept));
         rules.extend(follow_wire(family));
-        rules.extend(self.note_arrival(family));
-        Chain::regular(&name_in(family, "from_pinned"), rules)
-    }
-
-    fn note_arrival(&self, family: Family) -> impl Iterator<Item = Rule> {
-        self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten()
+        rules.extend(self.plan.has_remote_behind_nat.then(|| note_arrival(family)).into_iter().flatten());
+        Chain::regular(&name_in(family, "from_peer"), rules)
     }
 
     fn instructions(&self) -> Chain {
@@ -356,7 +384,7 @@ impl Draft<'_> {
     fn set_pin(&self, family: Family, pin: Pin) -> Rule {
         let [note, forget] =
             [Action::NoteConnection, Action::ForgetConnection].map(|action| move |set| action(family, set));
-        let SetNames { pinned, busy, held, wire, kept, .. } = names(family);
+        let SetNames { plain, pinned, busy, held, wire, kept, .. } = names(family);
         let mut actions = match pin {
             Pin::Free => vec![forget(busy), forget(held)],
             Pin::Busy => vec![note(busy), forget(held)],
@@ -366,7 +394,7 @@ impl Draft<'_> {
             Pin::Released => vec![forget(wire), forget(kept)],
         };
         if !matches!(pin, Pin::Free | Pin::Released) {
-            actions.insert(0, Action::RenewSource(family, pinned));
+            actions.splice(..0, [Action::RenewSource(family, pinned), Action::ForgetSource(family, plain)]);
         }
         actions.push(Action::Drop);
         Rule::new(

@@ -4,8 +4,8 @@
 //! The probes of an offloaded flow would miss prerouting, so they are taken there too.
 
 use super::{ARRIVING, Draft, capture_mark, names, swallow_probes};
-use crate::kernel::{Action, Chain, Elements, Family, Match, Rule, Set, Table};
-use std::{collections::BTreeSet, time::Duration};
+use crate::kernel::{Action, Chain, Family, Match, Rule, Table};
+use std::collections::BTreeSet;
 
 const CHAIN: &str = "before_flowtable";
 
@@ -13,13 +13,7 @@ const CHAIN: &str = "before_flowtable";
 pub(super) fn add(table: &mut Table, draft: &Draft<'_>, offloading: &BTreeSet<String>) {
     let (mut marking, mut unmarking) = (vec![], vec![]);
     for family in Family::BOTH.into_iter().filter(|_| !offloading.is_empty()) {
-        let name = if family == Family::V4 { "carried4" } else { "carried6" };
-        let carried = draft.plan.taken.iter().map(|(_, remote)| remote).chain(&draft.plan.draining);
-        let addresses = BTreeSet::from_iter(carried.copied().filter(|address| Family::of(*address) == family));
-        let addresses = addresses.into_iter().collect();
-        table.sets.push(Set::new(name, Elements::Addresses { family, addresses, timeout: Duration::ZERO }));
-
-        let is_carried = Match::DestIn(family, name.to_owned());
+        let is_carried = Match::DestIn(family, names(family).carried);
         let has_mark = |value| Match::Mark { value, mask: draft.mask.bits() };
         for interface in draft.interfaces() {
             let is_of_peer = [Match::EnteredBy(interface.to_owned()), Match::SourceIn(family, names(family).offered)];

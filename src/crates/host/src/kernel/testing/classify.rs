@@ -267,6 +267,7 @@ impl<'a> Walk<'a> {
             | Action::NoteFlow(..)
             | Action::RenewDest(..)
             | Action::RenewSource(..)
+            | Action::ForgetSource(..)
             | Action::NoteConnection(..)
             | Action::ForgetConnection(..)
             | Action::RestoreAddresses(_)
@@ -396,6 +397,7 @@ impl<'a> Walk<'a> {
             Match::TcpOption(_) | Match::HasDscp(_) => false,
             Match::NoLongerThan(_)
             | Match::Identified(..)
+            | Match::NotIdentified(..)
             | Match::EnteredByNameWith(_)
             | Match::EndsIn(..)
             | Match::ConnectionIn { .. }

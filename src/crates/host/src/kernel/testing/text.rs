@@ -197,6 +197,8 @@ fn condition(condition: &Match, rule: &Rule) -> String {
             format!("meta l4proto {} @th,{},64 {:#x}", protocol(*number), 8 * offset, u64::from_be_bytes(*bytes))
         }
         Match::NoLongerThan(bytes) => format!("meta length <= {bytes}"),
+        Match::NotIdentified(Family::V4, id) => format!("ip id != {id}"),
+        Match::NotIdentified(Family::V6, id) => format!("ip6 flowlabel != {id}"),
         Match::Identified(Family::V4, id) => format!("ip id {id}"),
         Match::Identified(Family::V6, id) => format!("ip6 flowlabel {id}"),
         Match::EnteredByNameWith(start) => format!("iifname \"{start}*\""),
@@ -242,6 +244,7 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::NoteJudged(family) => format!("update @{} {{ {} }}", sets::judged(*family), both_ends(*family)),
         Action::RenewDest(family, set) => format!("update @{set} {{ {} daddr }}", ip(*family)),
         Action::RenewSource(family, set) => format!("update @{set} {{ {} saddr }}", ip(*family)),
+        Action::ForgetSource(family, set) => format!("delete @{set} {{ {} saddr }}", ip(*family)),
         Action::NoteConnection(family, set) => format!("update @{set} {{ {} }}", both_ends(*family)),
         Action::ForgetConnection(family, set) => format!("delete @{set} {{ {} }}", both_ends(*family)),
         Action::NoteFlow(key, set) => format!("update @{set} {{ {} }}", flow(*key)),

@@ -12,16 +12,16 @@ impl Expressions {
         self.compare(CMP_EQ, bytes);
     }
 
-    pub(super) fn identified(&mut self, family: Family, id: u16) {
+    pub(super) fn identified(&mut self, family: Family, operator: u32, id: u16) {
         let [high, low] = id.to_be_bytes();
         self.family(family);
         if family == Family::V4 {
             self.payload(REG_1, NETWORK_HEADER, 4, 2);
-            self.compare(CMP_EQ, &[high, low]);
+            self.compare(operator, &[high, low]);
         } else {
             self.payload(REG_1, NETWORK_HEADER, 1, 3);
             self.mask(&[0x0f, 0xff, 0xff], &[0; 3]);
-            self.compare(CMP_EQ, &[0, high, low]);
+            self.compare(operator, &[0, high, low]);
         }
     }
 
@@ -61,6 +61,15 @@ impl Expressions {
 
     pub(super) fn forget_connection(&mut self, family: Family, set: &str) {
         self.both_ends(family);
+        self.delete_from_set(set);
+    }
+
+    pub(super) fn forget_source(&mut self, family: Family, set: &str) {
+        self.key_address(family, SOURCE);
+        self.delete_from_set(set);
+    }
+
+    fn delete_from_set(&mut self, set: &str) {
         self.expression("dynset", |w| {
             w.be32(4, REG_1);
             w.be32(3, DYNSET_DELETE);

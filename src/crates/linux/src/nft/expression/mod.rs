@@ -416,7 +416,8 @@ impl Expressions {
             Match::OriginalBytesTo(bytes) => self.original_bytes_to(*bytes),
             Match::LongerThan(bytes) => self.compare_length(connections::CMP_GT, *bytes),
             Match::NoLongerThan(bytes) => self.compare_length(CMP_LTE, *bytes),
-            Match::Identified(family, id) => self.identified(*family, *id),
+            Match::Identified(family, id) => self.identified(*family, CMP_EQ, *id),
+            Match::NotIdentified(family, id) => self.identified(*family, CMP_NEQ, *id),
             Match::EnteredByNameWith(start) => {
                 self.meta(META_IIFNAME, REG_1);
                 self.compare(CMP_EQ, start.as_bytes());
@@ -605,6 +606,7 @@ impl Expressions {
             Action::NoteConnection(family, set) => self.note_connection(*family, set),
             Action::ForgetConnection(family, set) => self.forget_connection(*family, set),
             Action::RenewDest(family, set) => self.renew_dest(*family, set),
+            Action::ForgetSource(family, set) => self.forget_source(*family, set),
             Action::RenewSource(family, set) => self.renew_source(*family, set),
             Action::NoteFlow(key, set) => self.note_flow(*key, set),
             Action::RestoreAddresses(family) => self.restore_addresses(*family),
