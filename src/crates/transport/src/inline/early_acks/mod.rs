@@ -281,7 +281,8 @@ impl Connection {
 
     fn handle_leaving_reset(&mut self, head: Head) -> Verdict {
         let Some((sending, view)) = self.sending() else {
-            self.outgoing = Outgoing::Packets;
+            // A feeder with a full window reads no more, so it would never notice the end of its stream.
+            self.drop_bursts();
             self.has_finished = [true; 2];
             return Verdict::Pass;
         };

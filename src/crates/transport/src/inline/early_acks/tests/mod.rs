@@ -95,6 +95,17 @@ fn small_exchanges_and_doubted_connections_get_no_early_acks() {
 
 // accepts: 126-1
 #[test]
+fn a_feeder_with_a_full_window_stops_when_its_receiver_aborts() {
+    let mut world = stalled_upload();
+    let reset = Segment::new(Head { flags: RST | ACK, ..Head::default() }, &[]);
+    let verdict = world.with_agent(SERVER, |agent, now, out| agent.handle_leaving(now, &reset, true, out));
+
+    assert_eq!(verdict, Some(Verdict::Pass));
+    assert_eq!(world.pin(SERVER), Pin::Free);
+}
+
+// accepts: 126-1
+#[test]
 fn a_reset_of_the_receivers_host_counts_only_if_the_receiver_stays_silent() {
     let mut world = stalled_upload();
     let reset = |world: &mut World, after: Duration| {
