@@ -102,7 +102,7 @@ impl View<'_> {
             return Ok(InlineTable { services, ..InlineTable::default() });
         };
 
-        let pause = self.pause()?;
+        let (pause, inherited) = (self.pause()?, self.inherited(own)?);
         let mut peers = BTreeMap::new();
         for (peer, offers) in self.inline_offers(own)?.peers {
             let Some((outgoing, incoming)) = offers.outgoing.zip(offers.incoming) else { continue };
@@ -115,6 +115,7 @@ impl View<'_> {
                 incoming,
                 is_paused: pause.covers(outgoing),
                 carries_near: settings.carry_near,
+                predates_upgrade: inherited.has_inline(outgoing),
                 behind_nat: translated.map(|address| address.offered).collect(),
                 routes: vec![],
             };

@@ -1,6 +1,6 @@
 //! The routes that a host had before it first ran a release with the present defaults. They keep what they could do then.
 
-use crate::model::{PeerId, Ports, Route, RouteId, Service, ServiceId};
+use crate::model::{PeerId, Ports, Route, RouteId, Service, ServiceId, is_inline_service};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Entry {
     service: ServiceId,
-    /// This is `None` for a service that takes everything from its interface.
+    /// This is `None` for a service that takes everything from its interface, and for one between inline servers.
     route: Option<RouteId>,
     source: Option<IpNet>,
     dest: Option<IpNet>,
@@ -41,11 +41,18 @@ impl Inherited {
     pub fn of(host: PeerId, services: &[Service]) -> Self {
         let counts =
             |Service { body, .. }: &&Service| body.source_peer_id == host || body.has_end(host) && !body.automatic;
-        Self(services.iter().filter(counts).flat_map(Entry::all_of).collect())
+        let inline = services.iter().filter(|service| is_inline_service(&service.body));
+        let inline = inline.map(|service| Entry::of(service.id, None));
+        Self(services.iter().filter(counts).flat_map(Entry::all_of).chain(inline).collect())
     }
 
     pub fn has(&self, service: ServiceId, route: &Route) -> bool {
         self.0.contains(&Entry::of(service, Some(route)))
+    }
+
+    /// Returns whether a service between inline servers has existed then.
+    pub fn has_inline(&self, service: ServiceId) -> bool {
+        self.0.contains(&Entry::of(service, None))
     }
 
     /// Returns the destination and the ports of each route that a service still has.

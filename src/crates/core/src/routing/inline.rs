@@ -45,6 +45,8 @@ pub struct InlinePeer {
     pub incoming: ServiceId,
     pub is_paused: bool,
     pub carries_near: bool,
+    /// Whether it was an inline peer of this host in 0.7.0. No other peer is believed that it cannot send probes.
+    pub predates_upgrade: bool,
     /// The addresses that NAT maps to the peer.
     pub behind_nat: BTreeSet<IpAddr>,
     /// The operator's routes between the two servers, most preferred first.

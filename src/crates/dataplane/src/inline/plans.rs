@@ -101,6 +101,11 @@ pub(super) fn own_ports(config: &EngineSetup) -> BTreeSet<(u8, u16)> {
     tcp.map(|port| (TCP, *port)).chain([(UDP, udp)]).collect()
 }
 
+/// Returns whether a peer of 0.7.0 is carried without probes, so that a rolling upgrade turns nothing to clear text.
+fn may_lack_probes(own: &InlineHost, peer: &InlinePeer) -> bool {
+    own.carries_near && peer.predates_upgrade
+}
+
 pub(super) fn goodbye() -> Report {
     Report { stance: Stance::Stopping, ..Report::default() }
 }
@@ -147,7 +152,7 @@ impl Control {
             let choices = Choices {
                 is_paused: offers.is_paused,
                 carries_near: forwarding.inline.carries_near(*id),
-                is_too_old: forwarding.earlier_peers.contains(id) && !self.own.carries_near,
+                is_too_old: forwarding.earlier_peers.contains(id) && !may_lack_probes(&self.own, offers),
             };
             let peer = self.peers.entry(*id).or_default();
             peer.paused_at = offers.is_paused.then(|| peer.paused_at.unwrap_or(now));
@@ -245,7 +250,8 @@ impl Peer {
         let now = facts.now;
         let awake = BTreeSet::from_iter(self.neighbour.awake_addresses(now));
         let is_earlier = facts.forwarding.earlier_peers.contains(&id);
-        let is_open = self.paused_at.is_none_or(|at| now < at + PAUSE_GRACE) && (!is_earlier || own.carries_near);
+        let is_open =
+            self.paused_at.is_none_or(|at| now < at + PAUSE_GRACE) && (!is_earlier || may_lack_probes(own, offers));
         let accepted = Vec::from_iter(own.addresses.iter().filter(|own| self.neighbour.is_accepted(own.offered)));
 
         for (remote, state) in self.neighbour.states(now) {
@@ -273,7 +279,7 @@ impl Peer {
                 standing,
                 is_awake: awake.contains(&remote),
                 is_admitted,
-                is_exempt: is_earlier,
+                is_exempt: is_earlier && may_lack_probes(own, offers),
                 is_behind_nat: offers.behind_nat.contains(&remote),
                 round_trip: self.round_trip,
             };
