@@ -29,6 +29,8 @@ pub(super) enum Weight {
     Minor,
     /// It will pass by itself in a moment.
     Transient,
+    /// The address is of a family that this host lacks, so there is no traffic with it.
+    Unreachable,
 }
 
 impl Weight {
@@ -36,7 +38,7 @@ impl Weight {
         match self {
             Self::Paused => InlineState::Paused,
             Self::Problem | Self::Minor => InlineState::Failed,
-            Self::Intended => InlineState::Bypassed,
+            Self::Intended | Self::Unreachable => InlineState::Bypassed,
             Self::Transient => InlineState::Starting,
         }
     }
@@ -50,9 +52,17 @@ pub(super) fn direct_route() -> Cause {
     cause(Weight::Intended, "a direct route covers it", "arctic routes list")
 }
 
+fn lacking_family(address: IpAddr) -> Cause {
+    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+    let reason = format!("this host has no {family} address on an inline interface");
+    cause(Weight::Unreachable, reason, "Arctic carries it once this host has one.")
+}
+
 /// The facts from which the causes follow.
 pub(super) struct Judge<'a> {
     pub own: PeerId,
+    /// The addresses that this host offers.
+    pub own_addresses: Vec<IpAddr>,
     pub members: &'a [PeerRow],
     pub status: &'a InlineStatus,
     /// Whether the operator wants the encryption, and so must hear of all that takes the wire.
@@ -82,6 +92,10 @@ impl Judge<'_> {
         if let Some(bar) = bar {
             return Some(self.explain_bar(peer, address, bar));
         }
+        if !self.own_addresses.is_empty() && self.own_addresses.iter().all(|own| own.is_ipv4() != address.is_ipv4()) {
+            return Some(lacking_family(address));
+        }
+
         match self.status.addresses.get(&(peer, address)) {
             Some(state) => state.map(|state| self.explain(peer, offers, state)),
             None if offers.outgoing.is_none() => Some(cause(
@@ -191,7 +205,7 @@ impl Judge<'_> {
             ),
             OnWire::PeerTooOld => problem(
                 format!("{name} runs 0.7.0, which would pass the provider's firewall"),
-                format!("Upgrade {name}, or accept that with `arctic sites update --carry-near`."),
+                format!("Upgrade {name}."),
             ),
             OnWire::SmallMtu => cause(
                 if self.carries_near { Weight::Problem } else { Weight::Intended },
@@ -204,5 +218,31 @@ impl Judge<'_> {
             OnWire::Throttled => cause(Weight::Intended, format!("the path to {name} throttles UDP"), CARRY_ANYWAY),
             OnWire::Direct => direct_route(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // accepts: 127-4
+    #[test]
+    fn an_address_of_a_family_that_this_host_lacks_is_not_blamed_on_a_closed_port() {
+        let [own, peer] = [1, 2].map(|byte| PeerId::from_bytes([byte; 16]));
+        let [v4, v6] = ["203.0.113.20", "2001:db8::20"].map(|address| address.parse::<IpAddr>().unwrap());
+        let addresses = [v4, v6].map(|address| ((peer, address), Some(OnWire::Unproven))).into();
+        let judge = Judge {
+            own,
+            own_addresses: vec![IpAddr::from([198, 51, 100, 10])],
+            members: &[],
+            status: &InlineStatus { addresses, ..InlineStatus::default() },
+            carries_near: false,
+            paused_services: BTreeMap::new(),
+        };
+
+        let [of_v4, of_v6] = [v4, v6].map(|address| judge.judge(peer, &PeerOffers::default(), address, None).unwrap());
+        assert!(of_v4.fix.starts_with("Open UDP port"));
+        assert_eq!(of_v6.reason, "this host has no IPv6 address on an inline interface");
+        assert!(of_v4.weight < of_v6.weight && of_v6.weight.state() == InlineState::Bypassed);
     }
 }

@@ -100,6 +100,7 @@ impl Sites {
         let paused = services.iter().filter(|service| !pause.host && pause.covers(service.id));
         let judge = Judge {
             own,
+            own_addresses: settings.iter().flat_map(|settings| settings.offered()).collect(),
             members: &members,
             status: &status,
             carries_near: settings.as_ref().is_some_and(|settings| settings.carry_near),
@@ -110,7 +111,7 @@ impl Sites {
         let mut report = InlineReport {
             is_inline: settings.is_some(),
             carries_near: judge.carries_near,
-            own: settings.iter().flat_map(|settings| settings.offered()).collect(),
+            own: judge.own_addresses.clone(),
             names: members.iter().map(|member| (member.peer_id, member.display_name())).collect_map(),
             faults: status.faults.clone().unwrap_or_default(),
             unproven: unproven.collect(),

@@ -138,7 +138,7 @@ impl InlineReport {
             let counts = |cause: &&Cause| match cause.weight {
                 Weight::Paused | Weight::Problem => true,
                 Weight::Minor => !is_served(*peer, address.is_ipv4()),
-                Weight::Intended | Weight::Transient => false,
+                Weight::Intended | Weight::Transient | Weight::Unreachable => false,
             };
             if let Some(Cause { reason, fix, .. }) = traffic.cause.as_ref().filter(counts) {
                 grouped.entry((*peer, reason, fix)).or_default().push(address.to_string());
@@ -224,8 +224,9 @@ mod tests {
     // accepts: 128-1
     #[test]
     fn a_peer_has_failed_or_is_paused_only_if_a_finding_gives_the_same_reason() {
-        use Weight::{Intended, Minor, Paused, Problem, Transient};
-        let weights = [None, Some(Paused), Some(Problem), Some(Intended), Some(Minor), Some(Transient)];
+        use Weight::{Intended, Minor, Paused, Problem, Transient, Unreachable};
+        let weights =
+            [None, Some(Paused), Some(Problem), Some(Intended), Some(Minor), Some(Transient), Some(Unreachable)];
         for pair in weights.into_iter().flat_map(|one| weights.map(|other| [one, other])) {
             let report = following(&InlineReport::default(), 1, &pair);
             let traffic = report.of_peer(peer()).unwrap();
