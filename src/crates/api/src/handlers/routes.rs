@@ -127,7 +127,7 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     }
     r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
-    let mut warnings = warnings(&requests, &host.networks());
+    let asked = requests.clone();
     let added = transaction::configure(&r, move |tx| {
         let mut service = tx.service_record(service.id)?.ok_or_else(just_deleted)?;
         let ids = append_with_options(tx, &mut service, &requests, now)?;
@@ -142,6 +142,8 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     new.body.routes.retain(|route| !arctic_reconcile::is_between_servers(&inline, own, &service.body, route));
     let captured = Vec::from_iter(new.body.routes.iter().map(|route| route.id));
 
+    let tunnelled = ids.iter().zip(asked).filter(|(id, _)| captured.contains(id)).map(|(_, request)| request);
+    let mut warnings = warnings(&Vec::from_iter(tunnelled), &host.networks());
     warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| arctic_node::hiding_warnings(v, &service, &captured))?);
     warnings.extend(r.node().store().read(|v| arctic_node::consent_warnings(v, &new))?);
