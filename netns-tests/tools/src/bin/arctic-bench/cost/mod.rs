@@ -1,11 +1,12 @@
 //! `scripts/bench --cost` measures what Arctic costs its gateways: for a byte, for a new connection, and for a packet that no
-//! route matches. Three more cases measure two servers with `up --inline`.
+//! route matches. Four more cases measure two servers with `up --inline`.
 
 mod bystander;
 mod connection;
 mod early_acks;
 mod exchange;
 mod inline;
+mod inline_neighbours;
 mod transfer;
 
 use anyhow::{Result, ensure};
@@ -16,7 +17,14 @@ use crate::verdicts::Verdicts;
 pub(crate) fn names() -> Vec<&'static str> {
     [
         &transfer::cases().map(|case| case.profile.name)[..],
-        &[bystander::NAME, connection::NAME, inline::NAME, early_acks::TIMES, early_acks::COSTS],
+        &[
+            bystander::NAME,
+            connection::NAME,
+            inline::NAME,
+            inline_neighbours::NAME,
+            early_acks::TIMES,
+            early_acks::COSTS,
+        ],
     ]
     .concat()
 }
@@ -51,6 +59,7 @@ pub(crate) fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
     measure(bystander::NAME, &|verdicts| bystander::compare(plan, verdicts));
     measure(connection::NAME, &|verdicts| connection::compare(plan, verdicts));
     measure(inline::NAME, &|verdicts| inline::compare(plan, verdicts));
+    measure(inline_neighbours::NAME, &|verdicts| inline_neighbours::compare(plan, verdicts));
     measure(early_acks::TIMES, &|verdicts| early_acks::compare_times(plan, verdicts));
     if let Some(earlier) = &plan.earlier {
         measure(early_acks::COSTS, &|verdicts| early_acks::compare_costs(plan, earlier, verdicts));
