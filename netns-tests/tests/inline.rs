@@ -212,7 +212,7 @@ fn addresses_are_followed_and_taken_only_where_their_peer_responds() {
     tokyo.sh("ip address add 203.0.113.21/24 dev wan0 && ip address add 192.0.2.7/32 dev wan0").unwrap();
     let _mirror = Mirror::start(&tokyo, "203.0.113.21").unwrap();
     wait_for_source(&london, "203.0.113.21", IPV4[0]);
-    wait_for_output(&way, "london", &["sites", "list"], "192.0.2.7/32 tokyo declined");
+    wait_for_output(&way, "london", &["sites", "list"], "192.0.2.7/32 tokyo failed");
     way.check_health().unwrap();
 
     let _echo = start_echo(&way, "203.0.113.21");

@@ -38,6 +38,7 @@ pub struct Inherited(BTreeSet<Entry>);
 
 impl Inherited {
     /// Lists the routes of `host`, and those that operators have led to it. The automatic ones to it follow its offers anyway.
+    /// It also lists the services between inline servers.
     pub fn of(host: PeerId, services: &[Service]) -> Self {
         let counts =
             |Service { body, .. }: &&Service| body.source_peer_id == host || body.has_end(host) && !body.automatic;
@@ -50,7 +51,7 @@ impl Inherited {
         self.0.contains(&Entry::of(service, Some(route)))
     }
 
-    /// Returns whether a service between inline servers has existed then.
+    /// Returns whether a service between inline servers existed before the upgrade.
     pub fn has_inline(&self, service: ServiceId) -> bool {
         self.0.contains(&Entry::of(service, None))
     }

@@ -398,7 +398,9 @@ fn assemble(
     let copier =
         Arc::new(Copier::new(sessions.budget.clone(), counters.clone(), config.findings.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
+    let chooser = Arc::new(Chooser::new(snapshots(), sessions.clone()));
     let exit = Exit {
+        chooser: chooser.clone(),
         host: host.clone(),
         forwarding: snapshots(),
         timing,
@@ -426,7 +428,6 @@ fn assemble(
         connect_timeout: timing.peer_connect,
         counted: Default::default(),
     });
-    let chooser = Arc::new(Chooser::new(snapshots(), sessions.clone()));
     let source = Source {
         local,
         forwarding: snapshots(),

@@ -16,7 +16,7 @@ use crate::{
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
     proxy::Role,
-    session::{KcpStream, Sessions, path_header, subflow_header},
+    session::{KcpStream, Sessions, SubflowBytes, path_header, subflow_header},
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal},
@@ -108,6 +108,7 @@ pub(crate) struct Exit {
     pub copier: Arc<Copier>,
     pub detours: Arc<dyn Detours>,
     pub sessions: Arc<Sessions>,
+    pub chooser: Arc<super::Chooser>,
     pub admission: Admission,
     /// The id of this process, which tells source peers which connections lead to the same record of seen tickets.
     pub instance: Instance,
@@ -438,7 +439,16 @@ impl Exit {
             return drop(self.refuse(carrier, StreamRefusal::Busy).await);
         };
         if send(connection, &encode_reply(Ok(()))).await.is_ok() {
-            let stop = subflow.carry(connection, early, self.copier.reserve_memory(0), |_| true).await;
+            // If the peer follows this host's finding of throttled UDP, only its flows over `tcp` can prompt a recheck here.
+            let meter = self.forwarding.borrow().shares_throttle_with(peer).then(|| self.chooser.tcp_meter(peer));
+            let goes_on = |bytes: SubflowBytes| {
+                if let Some(meter) = &meter {
+                    meter.count(true, bytes.acknowledged);
+                    meter.count(false, bytes.received);
+                }
+                true
+            };
+            let stop = subflow.carry(connection, early, self.copier.reserve_memory(0), goes_on).await;
             tracing::debug!(%peer, "a stream has left its TCP connection: {stop}");
         }
     }

@@ -20,7 +20,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// Replaces the rules and the elements of the table. The pins of connections stay, and so do chains that it does not name.
+/// Replaces the rules and the elements of the table. The pins stay, and so do chains that it does not name.
 pub(crate) fn update(netlink: &Netlink, table: &Table) -> Result<(), KernelError> {
     let mut batch = Batch::new();
     add_objects(&mut batch, table);
@@ -32,6 +32,13 @@ pub(crate) fn update(netlink: &Netlink, table: &Table) -> Result<(), KernelError
     }
     add_contents(&mut batch, table);
     commit(batch, netlink, "updating table arctic_inline")
+}
+
+/// Makes all packets pass the rules again. While [`update`] was being prepared, the old rules may have let an address skip them.
+pub(crate) fn forget_plain(netlink: &Netlink) -> Result<(), KernelError> {
+    let mut batch = Batch::new();
+    Family::BOTH.into_iter().for_each(|family| flush(&mut batch, DELSETELEM, &names(family).plain));
+    commit(batch, netlink, "emptying sets of table arctic_inline")
 }
 
 /// Replaces the whole table.

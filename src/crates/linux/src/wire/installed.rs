@@ -131,13 +131,16 @@ impl Installed {
     }
 
     fn write_table(&mut self, plan: &WirePlan) -> Result<(), KernelError> {
-        self.written = None;
+        let taken_before = self.written.take().map(|written| written.taken).unwrap_or_default();
         let offloading = nft::flowtable_interfaces(&self.netfilter)?;
         let table = inline::table(plan, self.mask, rustix::process::geteuid().as_raw(), &offloading);
         if let Err(e) = nft::inline::update(&self.netfilter, &table) {
             // Another program may have given one of the table's names to something else.
             tracing::debug!("the table is replaced, and loses the pins of its connections until they are renewed: {e}");
             nft::inline::replace(&self.netfilter, &table)?;
+        }
+        if !plan.taken.is_subset(&taken_before) {
+            nft::inline::forget_plain(&self.netfilter)?;
         }
         if !plan.has_predecessor {
             upgrade::remove_proxy(&self.netfilter, &self.traffic_control, &self.rtnl)?;

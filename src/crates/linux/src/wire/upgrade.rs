@@ -20,9 +20,15 @@ pub(crate) const RULE_PROTOCOL: u8 = 96;
 const ROUTE_TABLE: u32 = 620;
 const RULE_PRIORITY: u32 = 8;
 const CHAINS: [&str; 3] = ["prerouting", "output", "proxied"];
+/// No rule leads to these any more, but one of their rules keeps conntrack on.
+const TAKING_CHAINS: [&str; 2] = ["to_peer", "take"];
 
 pub(crate) fn remove_proxy(netfilter: &Netlink, traffic_control: &Netlink, rtnl: &Rtnl) -> Result<(), KernelError> {
     Family::BOTH.into_iter().try_for_each(|family| remove_policy_rule(rtnl, family))?;
+    if nft::has_chain(netfilter, inline::TABLE, TAKING_CHAINS[0])? {
+        nft::inline::remove_chains(netfilter, &TAKING_CHAINS)?;
+    }
+
     if !nft::has_chain(netfilter, inline::TABLE, CHAINS[0])? {
         return Ok(());
     }

@@ -41,7 +41,7 @@ pub struct SetNames {
     /// Those of them to which programs have just sent.
     pub used: String,
     /// Those that have just been found to have nothing taken and nothing pinned. Their packets skip all other rules.
-    plain: String,
+    pub plain: String,
     /// The remote addresses that are taken or draining.
     carried: String,
     /// The local and the remote address of the packets to take.
