@@ -144,6 +144,14 @@ impl ThrottleWatcher {
         }
     }
 
+    /// Both ends of a transfer can begin a comparison at the same moment, and then end each other's. The one with the lower ID
+    /// counts that as an interruption, and so tries again without a backoff.
+    fn collision_with(&self, peer: PeerId) -> io::Error {
+        let goes_first = self.local.identity().is_some_and(|identity| identity.peer_id < peer);
+        let kind = if goes_first { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };
+        io::Error::new(kind, "another throughput measurement has started")
+    }
+
     /// Runs the test transfer of the comparison's current step, until the step ends.
     async fn run_step(
         &self,
@@ -163,7 +171,7 @@ impl ThrottleWatcher {
         let judge = async {
             loop {
                 if self.perf.is_measuring() {
-                    return Err(io::Error::other("another throughput measurement has started"));
+                    return Err(self.collision_with(peer));
                 }
                 let delivered = engine.delivered(peer, to_target).ok_or(io::ErrorKind::Interrupted)?;
                 let (at, kcp, tcp_flows) = (self.clock.mono(), delivered.kcp, delivered.tcp);
