@@ -192,6 +192,8 @@ fn ruleset(
 
         is_target: tcp_entry::is_target(compiled),
         is_inline: forwarding.inline.own.is_some(),
+        has_gateway_service: forwarding.inline.own.is_some()
+            && observed.desired.services.iter().any(|service| !forwarding.inline.services.contains(&service.id)),
         carries_tcp_packets: forwarding.carries_tcp_packets,
         unrouted: forwarding.unrouted.clone(),
         tcp_as_packets: forwarding.tcp_as_packets.clone(),

@@ -68,6 +68,11 @@ impl Ruleset {
     }
 
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
+        // The proxy has no connections then, and a neighbour's segments would pay for a socket lookup each.
+        if self.avoids_conntrack() && !self.has_gateway_service {
+            return vec![];
+        }
+
         // A target peer has transparent sockets too, with which it connects from the addresses of clients.
         let carried = match self.is_source() {
             true => rules![self.signs_of_carrying().map(|sign| goto([sign], "carried"))],

@@ -146,3 +146,14 @@ fn a_connection_stays_with_the_proxy_after_the_last_route_has_gone() {
         assert_eq!(undisturbed(&tables, &segment).verdict, Verdict::Diverted);
     }
 }
+
+// accepts: 127-2
+#[test]
+fn arriving_packets_pass_no_chain_of_an_inline_server_without_a_gateways_service() {
+    let inline = Ruleset { is_inline: true, intercept: source(&["10.71.2.0/24"]).intercept, ..Ruleset::default() };
+    let has_prerouting = |ruleset: &Ruleset| nft_text(&ruleset.program()).contains("hook prerouting");
+
+    assert!(!has_prerouting(&inline));
+    assert!(has_prerouting(&Ruleset { has_gateway_service: true, ..inline.clone() }));
+    assert!(has_prerouting(&Ruleset { highest_mark: 1, ..inline }));
+}
