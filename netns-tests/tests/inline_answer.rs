@@ -85,7 +85,8 @@ fn every_command_says_whether_traffic_is_carried_since_when_and_why_not() {
     assert_eq!([&paused["reason"], &paused["fix"]], ["london is paused", "Run `arctic up` on london."]);
     assert!(paused["since"].as_str() >= carried["since"].as_str());
     assert_eq!(json_of(&way, "status")["state"], "paused");
-    assert_eq!(json_of(&way, &format!("test {}:7000", IPV4[1]))["result"], "not_carried");
+    let tested = json_of(&way, &format!("test {}:7000", IPV4[1]));
+    assert_eq!([&tested["result"], &tested["warnings"][0]], ["not_carried", "by the wire, the port is open"]);
     wait_for_output(&way, "london", &["events"], "london is paused");
     way.shell("london").ok(&["up"]).unwrap();
 
@@ -100,6 +101,12 @@ fn every_command_says_whether_traffic_is_carried_since_when_and_why_not() {
     assert_eq!(wait_for_state(&way, "bypassed")["reason"], "tokyo is near, and the path loses nothing");
     assert_eq!(json_of(&way, "status")["state"], "ready");
     way.shell("london").ok(&["test", &format!("{}:7000", IPV4[1])]).unwrap();
+
+    let added = text_of(&way, &format!("routes add {}/32 --via tokyo --class background", IPV4[1]));
+    assert!(added.contains("no effect while the traffic with tokyo stays on the wire"), "{added}");
+    assert!(!added.contains("local networks") && !text_of(&way, "status").contains("Fallback"), "{added}");
+    let deleted = text_of(&way, "peers delete tokyo --yes");
+    assert!(deleted.contains("service london-to-tokyo"), "{deleted}");
 }
 
 // accepts: 128-1
@@ -122,6 +129,7 @@ fn blocked_udp_is_reported_as_traffic_in_clear_and_never_as_a_fallback_to_tcp() 
     let status = json_of(&way, "status");
     assert_eq!([&status["state"], &status["services"]], [&json!("degraded"), &json!({"active": 0, "total": 2})]);
     assert!(text_of(&way, "services list").contains(" failed"));
+    assert!(!text_of(&way, "ping tokyo").contains("go over TCP"));
 }
 
 // accepts: 128-1

@@ -7,8 +7,11 @@ use arctic_core::{
     routing::{CompiledRoute, Fallback, is_private},
 };
 use arctic_host::kernel::PublicUplink;
-use arctic_reconcile::{public_uplinks, samples::Gateway};
-use std::{collections::BTreeMap, net::IpAddr};
+use arctic_reconcile::{is_between_servers, public_uplinks, samples::Gateway};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 /// The most networks that one sentence of `status` names.
 const NAMED_MAX: usize = 2;
@@ -60,11 +63,17 @@ pub(super) async fn of_packet(r: &Request, route: &CompiledRoute, dest: IpAddr) 
 /// Returns one sentence for each case that applies to a route of this host.
 pub(super) async fn summary(r: &Request) -> Result<Vec<String>, Refused> {
     let (own, records) = (r.identity()?.peer_id, r.node().store().read(|v| v.service_records())?);
+    let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
     let services =
         Vec::from_iter(records.iter().map(|record| &**record).filter(|record| record.body.source_peer_id == own));
+    let between_servers = BTreeSet::from_iter(services.iter().flat_map(|ServiceRecord { service, .. }| {
+        let routes = service.body.routes.iter();
+        routes.filter(|route| is_between_servers(&inline, own, &service.body, route)).map(|route| route.id)
+    }));
 
     let mut by_case = BTreeMap::<_, Vec<String>>::new();
-    for (route, case) in r.node().apply().fallbacks.judge(&services).await? {
+    let judged = r.node().apply().fallbacks.judge(&services).await?;
+    for (route, case) in judged.into_iter().filter(|(route, _)| !between_servers.contains(&route.id)) {
         let words = match case {
             Fallback::Held(_) => "held (private)",
             Fallback::FailClosed => "dropped (fails closed)",

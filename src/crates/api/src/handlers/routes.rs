@@ -3,7 +3,7 @@
 use super::{
     bypass::bypass_warnings,
     services::{
-        check_options, check_version, class_notice, find, finish, if_match, in_order, show_route, to_source,
+        check_options, check_version, effect_notice, find, finish, if_match, in_order, show_route, to_source,
         with_notices,
     },
 };
@@ -137,7 +137,7 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     let captured = Vec::from_iter(ids.iter().copied().filter(|id| !service.options.is(*id, RouteKind::Direct)));
     let mut new = service.clone();
     new.body.routes.retain(|route| captured.contains(&route.id));
-    let class_notice = class_notice(&r, &new)?;
+    let effect_notice = effect_notice(&r, &new)?;
     let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
     new.body.routes.retain(|route| !arctic_reconcile::is_between_servers(&inline, own, &service.body, route));
     let captured = Vec::from_iter(new.body.routes.iter().map(|route| route.id));
@@ -155,7 +155,7 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let notes = Some(super::fallbacks::notes(&r, &new).await?).filter(|notes| !notes.is_empty());
     let added = AddedRoutes { count: ids.len(), route_ids: ids, warnings, notes };
-    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice), &service).await
+    finish(&r, with_notices(ApiAnswer::created(&added)?, effect_notice), &service).await
 }
 
 /// Calls [`append`] on a service that is about to be written, and records the classes and kinds of the new routes in its options.
@@ -287,7 +287,7 @@ pub(crate) async fn update(r: Request) -> ApiResult {
     let answer = ApiAnswer::ok(&show_route(&service.body.routes[at], &service))?;
     let hidden = r.node().store().read(|v| arctic_node::hiding_warnings(v, &service, &[id]))?;
     let hidden = hidden.filter(|_| !service.options.is(id, RouteKind::Direct));
-    let answer = with_notices(answer, class_notice(&r, &service)?.into_iter().chain(hidden));
+    let answer = with_notices(answer, effect_notice(&r, &service)?.into_iter().chain(hidden));
     finish(&r, answer, &service).await
 }
 

@@ -207,7 +207,11 @@ impl Sessions {
         let answered = async { self.driver(peer)?.echo().await.await.ok() };
         let silent = |why: &str| EchoError::Silent(why.to_owned());
         let round_trip = timeout(limit, answered).await.ok().flatten().ok_or_else(|| silent("no response"))?;
-        let (at, _) = self.path(peer).ok_or_else(|| silent("no response over UDP, so datagrams go over TCP"))?;
+        let without_udp = match self.forwarding.borrow().inline.peers.contains_key(&peer) {
+            true => "no response over UDP, so inline traffic takes the wire",
+            false => "no response over UDP, so datagrams go over TCP",
+        };
+        let (at, _) = self.path(peer).ok_or_else(|| silent(without_udp))?;
         let mtu = self.exceeded_mtu(peer, INNER_MTU.into()).unwrap_or(INNER_MTU);
         Ok(Echo { round_trip, at: Some(at), mtu: Some(mtu.into()), sent: 1, lost: 0 })
     }

@@ -30,7 +30,7 @@ use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
 };
-pub(super) use options::{check_options, check_tcp_as_packets, class_notice, with_notices};
+pub(super) use options::{check_options, check_tcp_as_packets, effect_notice, with_notices};
 pub(crate) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 pub(super) use view::{ViewContext, in_order, show_route};
@@ -98,7 +98,7 @@ pub(crate) async fn create(r: Request) -> ApiResult {
     });
     let made = made.await?;
     let answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
-    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made)?));
+    let answer = with_notices(answer, notices.into_iter().chain(effect_notice(&r, &made)?));
     finish(&r, answer, &made).await
 }
 
@@ -171,7 +171,7 @@ pub(crate) async fn update(r: Request) -> ApiResult {
     });
     let updated = updated.await?;
     let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
-    let notices = class_notice(&r, &updated)?;
+    let notices = effect_notice(&r, &updated)?;
     finish(&r, with_notices(answer, notices), &updated).await
 }
 

@@ -6,7 +6,7 @@ use crate::{
 };
 use arctic_api_types::responses::Notices;
 use arctic_cluster::license::{IP_TUNNEL, KCP, LicenseDocument};
-use arctic_core::model::{Refused, Service, ServiceRecord, Transport, shell_word};
+use arctic_core::model::{InlineState, Refused, Service, ServiceRecord, Transport, shell_word};
 
 pub(crate) fn check_options(record: &ServiceRecord) -> Result<(), Refused> {
     let ServiceRecord { service: Service { body, .. }, options } = record;
@@ -26,8 +26,37 @@ pub(crate) fn check_tcp_as_packets(
     Ok(())
 }
 
+/// Returns a notice if a class or a limit of a service has no effect.
+pub(crate) fn effect_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
+    wire_notice(r, record)?.map_or_else(|| class_notice(r, record), |notice| Ok(Some(notice)))
+}
+
+/// Returns a notice if a service between inline servers has a class or a limit, but their traffic stays on the wire by design.
+fn wire_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
+    let ServiceRecord { service: Service { body, .. }, options } = record;
+    let has_class = options.needs_kcp(body.routes.iter().map(|route| (route.id, &route.ports)));
+    if !has_class && body.bandwidth_limit_mbps == 0 {
+        return Ok(None);
+    }
+
+    let own = r.identity()?.peer_id;
+    let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
+    if !body.routes.iter().any(|route| arctic_reconcile::is_between_servers(&inline, own, body, route)) {
+        return Ok(None);
+    }
+
+    let (peer, report) = (body.target_peer_id, r.node().cluster().sites.inline_report()?);
+    let bypassed = report.of_peer(peer).filter(|traffic| traffic.state() == InlineState::Bypassed);
+    let Some(cause) = bypassed.and_then(|traffic| traffic.cause.as_ref()) else { return Ok(None) };
+    let name = r.node().store().read(|v| v.peer(peer))?.map_or_else(|| peer.to_string(), |row| row.display_name());
+    Ok(Some(format!(
+        "classes and limits have no effect while the traffic with {name} stays on the wire, which it does because {}",
+        cause.reason
+    )))
+}
+
 /// Returns a notice if TCP connections have a class but never use `kcp`.
-pub(crate) fn class_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
+fn class_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
     let ServiceRecord { service: Service { body, .. }, options } = record;
     let cause =
         if options.tcp_as_packets || !options.needs_kcp(body.routes.iter().map(|route| (route.id, &route.ports))) {

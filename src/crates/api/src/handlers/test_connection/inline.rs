@@ -40,11 +40,6 @@ impl Test<'_> {
                 "the client is on {name}, so this host cannot send its packets; run the test there"
             )));
         }
-        // A sound pair may prefer the wire, and then the wire is what its programs use.
-        if let Some(cause) = packet.traffic.cause.as_ref().filter(|_| packet.traffic.state() != InlineState::Bypassed) {
-            self.outcome.refusal = Some(Refusal::new("route", None, &self.route.message).advising(&cause.fix));
-            return Ok(());
-        }
 
         let local = match packet.local {
             Some(local) => local,
@@ -62,7 +57,24 @@ impl Test<'_> {
             None => self.judge_carried(result, &name).await,
             Some(_) => self.judge_response(result, &format!("a firewall on this host, on {name} or between them")),
         }
+
+        // A sound pair may prefer the wire, and then the wire is what its programs use.
+        if let Some(cause) = packet.traffic.cause.as_ref().filter(|_| packet.traffic.state() != InlineState::Bypassed) {
+            self.report_not_carried(&cause.fix);
+        }
         Ok(())
+    }
+
+    /// The result says that Arctic does not carry the traffic, and a warning says what the wire has done with the test.
+    fn report_not_carried(&mut self, fix: &str) {
+        let by_wire = match self.outcome.refusal.take() {
+            Some(refusal) => refusal.message,
+            None if std::mem::take(&mut self.outcome.is_unanswered) => "nothing responded".to_owned(),
+            None => "the port is open".to_owned(),
+        };
+        self.outcome.warnings.push(format!("by the wire, {by_wire}"));
+        self.outcome.refusal = Some(Refusal::new("route", None, &self.route.message).advising(fix));
+        self.took = None;
     }
 
     /// Returns the address that NAT would give the packets of a client behind this host.

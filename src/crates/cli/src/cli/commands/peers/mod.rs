@@ -242,7 +242,9 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
                 gone.name
             ));
         }
-        if asks {
+        if !asks {
+            warnings.extend(manual_services_warning(&session, &id).await);
+        } else {
             let mut removals = removals_of(&session.services().await?, &id);
             removals.extend(ending.words(&session, true));
             confirm(&format!("Delete peer {}?", gone.title()), &removals)?;
@@ -258,6 +260,14 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     session.log.warn_all(&warnings);
     approval::report_mode_after_delete(&session, admission);
     Ok(())
+}
+
+/// Names the services that go with a peer and that nothing brings back, for an operator who has seen no prompt.
+async fn manual_services_warning(session: &CliSession, id: &str) -> Option<String> {
+    let mut services = session.services().await.ok()?;
+    services.retain(|service| service.automatic != Some(true));
+    let removals = Some(removals_of(&services, id)).filter(|removals| !removals.is_empty())?;
+    Some(format!("deleting the peer also deletes these: {}", removals.join(", ")))
 }
 
 fn is_only_relay(relay: &Peer, peers: &[Peer]) -> bool {
