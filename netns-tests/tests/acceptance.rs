@@ -202,10 +202,11 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
     operator.ok(&["compose", "apply", file.to_str().unwrap(), "--yes"]).unwrap();
     for cidr in ["10.91.0.0/16", "10.92.0.0/16"] {
         assert!(is_stored(&london, cidr), "{cidr} was added via the API or compose, but is not in the database");
-        assert!(!table().contains(cidr), "{cidr} reached the kernel before the data plane was ready");
     }
+    assert!(!table().contains("tproxy"), "the kernel leads to the proxy before that is ready: {}", table());
     drop(port_holder);
     wait_for_route(&sites.london, "10.91.0.0/16").unwrap();
+    eventually("the kernel leads to the proxy", DEADLINE, || table().contains("tproxy"));
 
     let written = files(&london.settings().directory);
     for (cidr, present) in [("10.93.0.0/16", true), ("10.91.0.0/16", false)] {

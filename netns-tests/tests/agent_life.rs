@@ -501,7 +501,7 @@ fn a_captured_flow_leaks_no_plaintext_when_its_agent_is_killed() {
 #[test]
 fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     require!(PRODUCT);
-    let World { cluster: Cluster { london, tokyo: _tokyo, operator }, sites, _servers } = World::serving("leave");
+    let World { cluster: Cluster { london, tokyo, operator }, sites, _servers } = World::serving("leave");
     assert!(london.stop().unwrap().success());
     let keeping = || settings(&sites, "london", &[("ON_STOP", "keep")]);
     let mut london = Agent::start(&sites.london, keeping()).unwrap();
@@ -519,11 +519,15 @@ fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     assert_eq!(std::fs::read(london.settings().data_dir().join("peer.key")).unwrap(), key);
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
 
-    // The credentials that london issued are no longer valid, but the operator still has access to a member that they name.
+    // Whoever was on london has no access left, but root on tokyo has.
+    let (url, token) = (format!("http://{}:{API_PORT}", topology::TOKYO_WAN), tokyo.settings().recovery_token());
     assert_ne!(operator.run(&["peers", "list"]).unwrap().exit, 0);
-    let tokyo = format!("http://{}:{API_PORT}", topology::TOKYO_WAN);
-    let at_tokyo =
-        |arguments: &[&str]| operator.json::<serde_json::Value>(&[arguments, &["--url", &tokyo]].concat()).unwrap();
+    eventually("tokyo refuses london's credential", DEADLINE, || {
+        operator.run(&["peers", "list", "--url", &url]).unwrap().exit == 5
+    });
+    let root = Cli::new(&sites.tokyo, &sites.lab.scratch().join("tokyo-root")).unwrap();
+    root.ok(&["login", "--url", &url, "--recovery-token-file", token.to_str().unwrap()]).unwrap();
+    let at_tokyo = |arguments: &[&str]| root.json::<serde_json::Value>(arguments).unwrap();
     wait("tokyo knows that london left", DEADLINE, || {
         let (peers, listed) = (at_tokyo(&["peers", "list"]), at_tokyo(&["services", "list"]));
         ensure!(peers.as_array().is_some_and(|all| all.len() == 1), "{peers}");

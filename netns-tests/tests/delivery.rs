@@ -138,7 +138,7 @@ fn a_shutdown_times_out_after_15_s_and_logs_undelivered_data() {
     assert!(world.cluster.london.stop().unwrap().success());
     let (log, client) = (std::fs::read_to_string(log).unwrap(), reader.local_addr().unwrap().to_string());
     assert!(log.lines().any(|line| line.contains("undelivered data") && line.contains(&client)), "{log}");
-    assert!(log.contains("not all data was delivered within 15 s"), "{log}");
+    assert!(log.contains("not all data was delivered, because a receiver took nothing for 15 s"), "{log}");
 }
 
 /// Tests that are slow because each moves hundreds of megabytes through debug builds of the agent.

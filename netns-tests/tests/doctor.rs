@@ -561,6 +561,7 @@ fn a_server_is_told_to_pause_while_the_other_agent_is_down_unless_it_fails_close
     require!(PRODUCT);
     let mut way = Way::two_servers(false).unwrap();
     join_host_to_host(&mut way);
+    way.shell("london").ok(&["sites", "update", "--no-fail-closed"]).unwrap();
     let _mirror = Mirror::start(way.shell("tokyo").host(), TOKYO).unwrap();
     way.agent("tokyo").process().signal(rustix::process::Signal::TERM).unwrap();
 

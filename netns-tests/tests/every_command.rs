@@ -32,6 +32,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic <noun> <verb> [ARG] [flags]", "describes the syntax of all commands"),
     ("…", "abbreviated; the full command appears elsewhere"),
     ("arctic bootstrap --license-file", "only names a flag; the full command appears elsewhere"),
+    ("arctic bootstrap", "only names a command"),
+    ("arctic peers add", "only names a command"),
     ("arctic up *", "run by tests/first_minutes.rs"),
     ("arctic down *", "would stop the traffic of the later commands: tests/taking_back.rs"),
     ("arctic services pause *", "would stop the traffic of the later commands: tests/taking_back.rs"),

@@ -170,20 +170,20 @@ fn traffic_falls_back_while_the_agent_is_frozen_and_is_captured_again_afterwards
 }
 
 #[test]
-fn a_flow_that_the_target_peer_cannot_connect_is_reset_and_counted() {
+fn a_flow_that_the_target_peer_cannot_connect_gets_the_error_of_plain_routing_and_is_counted() {
     require!(PRODUCT);
     let world = World::prepared("refusing", QUICK, |sites| {
         sites.tokyo.ip("route add unreachable 10.71.2.77/32").unwrap();
     });
     let (client, london) = (&world.sites.client, &world.sites.london);
     world.wait_until_carried(DEADLINE);
-    for (to, reason) in [
-        (at(SERVER, 8), "exit_connection_refused"),
-        (at(SERVER_DIRECT, 8), "exit_connection_refused"),
-        (at("10.71.2.77".parse().unwrap(), 8), "exit_unreachable"),
+    for (to, error, reason) in [
+        (at(SERVER, 8), ErrorKind::ConnectionRefused, "exit_connection_refused"),
+        (at(SERVER_DIRECT, 8), ErrorKind::ConnectionRefused, "exit_connection_refused"),
+        (at("10.71.2.77".parse().unwrap(), 8), ErrorKind::HostUnreachable, "exit_unreachable"),
     ] {
         let before = connections(london, reason);
-        assert_eq!(end_of(client, to).0, ErrorKind::ConnectionReset, "{to}");
+        assert_eq!(end_of(client, to).0, error, "{to}");
         wait_for_metric(reason, before + 1, || connections(london, reason));
     }
 }
@@ -461,8 +461,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
     });
 }
 
-/// A test that is slow because it waits for the target peer's timeout of 10 s, and then for the source peer's timeout
-/// of 20 s.
+/// A test that is slow because it waits twice for a client's timeout.
 mod slow {
     use super::*;
 
@@ -480,14 +479,13 @@ mod slow {
         thread::scope(|scope| {
             let silent = [SERVER, SERVER_DIRECT].map(|server| scope.spawn(move || end_of(client, at(server, 9))));
             for ended in silent {
-                let (kind, took) = ended.join().unwrap();
-                assert_eq!(kind, ErrorKind::ConnectionReset);
-                assert!(took >= Duration::from_secs(9), "the target peer timed out after only {took:?}");
+                assert_eq!(ended.join().unwrap().0, ErrorKind::TimedOut);
             }
         });
-        wait_for_metric("timed-out flows", 2, || connections(london, "exit_connection_timed_out"));
+        // A repeated SYN may start a further attempt.
+        eventually("both flows count as timed out", DEADLINE, || connections(london, "exit_connection_timed_out") >= 2);
 
-        // Cut the WAN. New flows must not bypass the target peer, and are reset when they time out.
+        // Cut the WAN. New flows must not bypass the target peer, and get no response.
         wan.cut();
         let new = thread::scope(|scope| {
             let new = [SERVER, SERVER_DIRECT].map(|server| scope.spawn(move || end_of(client, at(server, ECHO_PORT))));
@@ -495,10 +493,7 @@ mod slow {
             new.map(|ended| ended.join().unwrap())
         });
         wan.heal();
-        for (kind, took) in new {
-            println!("timed out after {took:?}");
-            assert_eq!(kind, ErrorKind::ConnectionReset);
-        }
+        assert_eq!(new.map(|(kind, _)| kind), [ErrorKind::TimedOut; 2]);
         let took = world.wait_until_carried(DEADLINE);
         println!("carried again {took:?} after the WAN came back");
         // Flows that were open before the outage have only stalled.

@@ -331,7 +331,7 @@ fn a_scan_sees_closed_ports_and_dead_hosts() {
     let client = &world.sites.client;
     let results = (1000..1200).map(|port| connect(client, at(SERVER, port)).err());
     let wrong = results.filter(|error| *error != Some(ErrorKind::ConnectionRefused)).count();
-    assert!((1..=16).contains(&wrong), "{wrong} closed ports look open");
+    assert_eq!(wrong, 0, "closed ports look open");
     echo(&connect(client, at(SERVER, ECHO_PORT)).unwrap()).unwrap();
     for dead in ["10.71.2.99", "fd71:2::99"] {
         world.sites.tokyo.ip(&format!("route add unreachable {dead}")).unwrap();

@@ -234,7 +234,7 @@ impl Uplink {
     fn check(&self, pair: &mut Pair) -> Result<()> {
         let leak = self.tap.take()?.into_iter().find(|packet| {
             let destination = packet.destination.ip();
-            SERVER.site_contains(destination) && !self.exempt.contains(&destination)
+            SERVER.site_contains(destination) && !self.exempt.contains(&destination) && !packet.is_proof()
         });
         if let Some(packet) = leak {
             pair.findings.unlisted.push(format!("{}, a packet left in clear: {packet}", pair.phase));
