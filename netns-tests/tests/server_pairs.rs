@@ -26,6 +26,15 @@ mod slow {
         assert!(pair.passed(), "{pair}");
     }
 
+    /// The limit on UDP dropped the last ACK of a handshake with `synproxy`.
+    #[test]
+    fn a_connection_opens_through_synproxy_although_the_session_loses_packets() {
+        require!(PRODUCT);
+        let pair = ServerPair::run(736_000_028, Subject::default());
+        assert!(pair.is_configured_with("synproxy"), "the seed must generate that firewall");
+        assert!(pair.passed(), "{pair}");
+    }
+
     /// The kernel's `synproxy` dropped the IPv6 segments that the agent delivered.
     #[test]
     fn synproxy_works_in_both_families() {

@@ -67,6 +67,8 @@ pub(super) struct Handshake {
     distance: Distance,
     is_unusual: bool,
     mss: u16,
+    /// Whether the latest arriving segment is a SYN-ACK with a closed window, as `synproxy` sends it.
+    pub awaits_window: bool,
 }
 
 impl Handshake {
@@ -103,6 +105,9 @@ impl Handshake {
             self.is_unusual |= head.stamps.is_some() != view.has_stamps;
         }
         self.is_unusual |= segment.is_unusual;
+        if !is_leaving {
+            self.awaits_window = head.has(SYN) && head.has(ACK) && head.window == 0;
+        }
 
         self.distance = match is_leaving {
             true => self.distance.after_leaving(now, head),

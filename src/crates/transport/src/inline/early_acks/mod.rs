@@ -246,6 +246,10 @@ impl Connection {
         self.has_finished[0] |= self.feeding.as_ref().is_some_and(|feeding| feeding.has_finished);
         let is_probe = segment.is_bare_ack() && head.seq + 1 == self.view.shown_ack();
         self.follow_local(segment, is_probe);
+        if is_probe && self.handshake.awaits_window {
+            // The session may have lost the handshake's last ACK. `synproxy` never asks for it again, and ignores window probes.
+            out.send(&Segment::new(Head { seq: head.seq + 1, ..head }, &[]));
+        }
 
         let is_fed = self.feeding.is_some();
         let Some((sending, view)) = self.sending() else {

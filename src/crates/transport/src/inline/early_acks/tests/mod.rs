@@ -10,7 +10,7 @@ use super::{
     stream::Record,
     view::View,
 };
-use crate::inline::segment::{ACK, Head, RST, Segment, Seq};
+use crate::inline::segment::{ACK, Head, RST, SYN, Segment, Seq};
 use arctic_core::{
     model::{Doubt, Mono, Rng},
     wire::inline::Pin,
@@ -91,6 +91,25 @@ fn small_exchanges_and_doubted_connections_get_no_early_acks() {
     world.hosts[CLIENT].end.written += 100_000;
     assert!(!world.run_until(5 * SECOND, |world| !is_free(world)));
     assert_eq!(world.hosts[SERVER].end.received, 150_001);
+}
+
+// accepts: 126-1
+#[test]
+fn a_window_probe_repeats_the_handshakes_last_ack_until_synproxy_responds() {
+    let (mut connection, mut out, now) = (Connection::default(), Sink::default(), Mono::default());
+    let segment = |flags, seq, ack| Segment::new(Head { flags, seq: Seq(seq), ack: Seq(ack), ..Head::default() }, &[]);
+    connection.handle_leaving(now, &segment(SYN, 100, 0), true, &mut out);
+    connection.handle_arriving(now, &segment(SYN | ACK, 500, 101), None, &mut out);
+    connection.handle_leaving(now, &segment(ACK, 101, 501), true, &mut out);
+    assert!(out.sent.is_empty());
+
+    let probe = segment(ACK, 100, 501);
+    assert_eq!(connection.handle_leaving(now, &probe, true, &mut out), Verdict::Pass);
+    assert_eq!(Vec::from_iter(out.sent.iter().map(|sent| sent.head)), [segment(ACK, 101, 501).head]);
+
+    connection.handle_arriving(now, &segment(ACK, 501, 101), None, &mut out);
+    connection.handle_leaving(now, &probe, true, &mut out);
+    assert_eq!(out.sent.len(), 1);
 }
 
 // accepts: 126-1

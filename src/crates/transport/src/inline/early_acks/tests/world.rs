@@ -29,7 +29,7 @@ enum Message {
 #[derive(Default)]
 pub(super) struct Sink {
     pub delivered: Vec<Sent>,
-    sent: Vec<Sent>,
+    pub sent: Vec<Sent>,
     notices: Vec<Notice>,
 }
 
