@@ -221,7 +221,13 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
         eventually("the route change is applied", DEADLINE, || table().contains(cidr) == present);
     }
     assert_eq!(files(&london.settings().directory), written, "a change must not create a file");
-    let database = ["data/arctic.db", "data/arctic.db-shm", "data/arctic.db-wal", "data/guards.json"];
+    let database = [
+        "data/arctic.db",
+        "data/arctic.db-shm",
+        "data/arctic.db-wal",
+        "data/guards.json",
+        "data/guards.json.exclusions",
+    ];
     let history = ["data/audit.jsonl", "data/events.jsonl"];
     let keys = ["data/api.crt", "data/api.key", "data/peer.key"];
     let others = ["agent.log", "data/agent.lock", "data/host-settings.json", "recovery.token"];
