@@ -461,7 +461,7 @@ fn a_restart_does_not_disturb_flows_of_other_agents_and_new_flows_work() {
     });
 }
 
-/// A test that is slow because it waits twice for a client's timeout.
+/// A test that is slow because it waits three times for a client's timeout.
 mod slow {
     use super::*;
 
@@ -476,14 +476,12 @@ mod slow {
         let (client, london, wan) = (&world.sites.client, &world.sites.london, world.sites.wan.as_ref().unwrap());
         world.wait_until_carried(DEADLINE);
         let mut old = flows(client);
-        thread::scope(|scope| {
-            let silent = [SERVER, SERVER_DIRECT].map(|server| scope.spawn(move || end_of(client, at(server, 9))));
-            for ended in silent {
-                assert_eq!(ended.join().unwrap().0, ErrorKind::TimedOut);
-            }
-        });
-        // A repeated SYN may start a further attempt.
-        eventually("both flows count as timed out", DEADLINE, || connections(london, "exit_connection_timed_out") >= 2);
+        for server in [SERVER, SERVER_DIRECT] {
+            // A repeated SYN may start a further attempt, so each transport is counted by itself.
+            let before = connections(london, "exit_connection_timed_out");
+            assert_eq!(end_of(client, at(server, 9)).0, ErrorKind::TimedOut);
+            assert!(connections(london, "exit_connection_timed_out") > before, "{server}");
+        }
 
         // Cut the WAN. New flows must not bypass the target peer, and get no response.
         wan.cut();

@@ -34,6 +34,7 @@ pub(super) struct Observed {
     pub desired: Desired,
     pub sites: SiteMap,
     pub mask: MarkMask,
+    pub follows_reload: bool,
     /// The capture mode, if it has been decided.
     pub tcp_capture: Option<TcpCapture>,
     /// Whether the delivery mode is `forward`.
@@ -161,6 +162,8 @@ fn ruleset(
     let marks = captures.iter().map(|capture| capture.mark);
     let may_have_lost_device = entry.device.is_none() && forwarding.ip_tunnel;
     let holds = fallback::holds(&observed.desired, &observed.plain_routes);
+    let has_gateway_service =
+        observed.desired.services.iter().any(|service| !forwarding.inline.services.contains(&service.id));
     let needs_forwarding = entry.device.is_some() || may_have_lost_device;
     let is_closed = |uplink: &&ClosedUplink| needs_forwarding || surroundings.forwarded.contains(&uplink.family);
 
@@ -192,8 +195,9 @@ fn ruleset(
 
         is_target: tcp_entry::is_target(compiled),
         is_inline: forwarding.inline.own.is_some(),
-        has_gateway_service: forwarding.inline.own.is_some()
-            && observed.desired.services.iter().any(|service| !forwarding.inline.services.contains(&service.id)),
+        may_have_proxied: observed.follows_reload
+            || has_gateway_service
+            || previous.ruleset.is_some_and(|old| old.may_have_proxied),
         carries_tcp_packets: forwarding.carries_tcp_packets,
         unrouted: forwarding.unrouted.clone(),
         tcp_as_packets: forwarding.tcp_as_packets.clone(),

@@ -144,6 +144,7 @@ impl Applier {
             lease_rng: env.rng("leases"),
             clear_on_stop: config.on_stop == OnStop::Clear,
             awaits_engines: self.local.identity().is_some(),
+            follows_reload: self.predecessors.exist(),
             hands_over: self.lifecycle.retiring_token(),
             findings: self.findings.clone(),
             status: self.status.clone(),

@@ -64,6 +64,8 @@ pub struct Settings {
     /// Whether the first reconciler pass must wait until the engines have started or failed. Until then, the rules that
     /// the previous agent process left in the kernel stay untouched, because open connections still depend on them.
     pub awaits_engines: bool,
+    /// Whether a reload has started this process, so that an earlier one may still have connections.
+    pub follows_reload: bool,
     /// A token that is cancelled before a reload. The reconciler loop then stops without changing the kernel state,
     /// which the new process takes over.
     pub hands_over: CancellationToken,
@@ -89,6 +91,7 @@ impl Default for Settings {
             lease_rng: Rng::from_seed([0; 32]),
             clear_on_stop: true,
             awaits_engines: false,
+            follows_reload: false,
             hands_over: CancellationToken::new(),
             findings: Findings::default(),
             status: Arc::default(),
@@ -221,7 +224,7 @@ impl<S: Source> Reconcile<S> {
             own_networks: BTreeSet::new(),
             addresses: BTreeSet::new(),
             engines: watch::Sender::default().subscribe(),
-            observed: Observed { mask: settings.mask, ..Observed::default() },
+            observed: Observed { mask: settings.mask, follows_reload: settings.follows_reload, ..Observed::default() },
             route_changes: None,
             unnoted: None,
             guests: Guests::new(None),

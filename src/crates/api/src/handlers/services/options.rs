@@ -41,7 +41,8 @@ fn wire_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Re
 
     let own = r.identity()?.peer_id;
     let inline = r.node().store().read(|v| v.inline_table(own, &[]))?;
-    if !body.routes.iter().any(|route| arctic_reconcile::is_between_servers(&inline, own, body, route)) {
+    let is_inline = |route| arctic_reconcile::is_between_servers(&inline, own, body, route);
+    if body.routes.is_empty() || !body.routes.iter().all(is_inline) {
         return Ok(None);
     }
 

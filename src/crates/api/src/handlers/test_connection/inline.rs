@@ -53,24 +53,24 @@ impl Test<'_> {
         let is_silent = result.as_ref().is_err_and(|e| e.kind() == ErrorKind::TimedOut);
         self.took = (self.protocol == TCP && !is_silent).then(|| began.elapsed());
 
-        match packet.traffic.cause {
-            None => self.judge_carried(result, &name).await,
-            Some(_) => self.judge_response(result, &format!("a firewall on this host, on {name} or between them")),
-        }
-
         // A sound pair may prefer the wire, and then the wire is what its programs use.
-        if let Some(cause) = packet.traffic.cause.as_ref().filter(|_| packet.traffic.state() != InlineState::Bypassed) {
-            self.report_not_carried(&cause.fix);
+        match &packet.traffic.cause {
+            None => self.judge_carried(result, &name).await,
+            Some(cause) if packet.traffic.state() != InlineState::Bypassed => {
+                self.report_not_carried(result, &cause.fix)
+            }
+            Some(_) => self.judge_response(result, &format!("a firewall on this host, on {name} or between them")),
         }
         Ok(())
     }
 
     /// The result says that Arctic does not carry the traffic, and a warning says what the wire has done with the test.
-    fn report_not_carried(&mut self, fix: &str) {
-        let by_wire = match self.outcome.refusal.take() {
-            Some(refusal) => refusal.message,
-            None if std::mem::take(&mut self.outcome.is_unanswered) => "nothing responded".to_owned(),
-            None => "the port is open".to_owned(),
+    fn report_not_carried(&mut self, result: io::Result<()>, fix: &str) {
+        // The peer may be down, so no firewall is blamed.
+        let by_wire = match result {
+            Ok(()) => "the port is open".to_owned(),
+            Err(e) if e.kind() == ErrorKind::TimedOut => "nothing responded".to_owned(),
+            Err(e) => format!("the attempt has failed: {e}"),
         };
         self.outcome.warnings.push(format!("by the wire, {by_wire}"));
         self.outcome.refusal = Some(Refusal::new("route", None, &self.route.message).advising(fix));

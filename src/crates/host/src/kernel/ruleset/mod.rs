@@ -307,8 +307,8 @@ pub struct Ruleset {
     pub is_target: bool,
     /// Whether this host is an inline server.
     pub is_inline: bool,
-    /// Whether it is one and has a service other than those between inline servers. A paused one counts, because its connections may go on.
-    pub has_gateway_service: bool,
+    /// Whether the proxy of this process or of a draining one may have connections. They can outlast their service.
+    pub may_have_proxied: bool,
     /// Whether the kernel supports named counters.
     pub can_count: bool,
     /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
@@ -362,7 +362,7 @@ impl Default for Ruleset {
             delivery: None,
             highest_mark: 0,
             is_inline: false,
-            has_gateway_service: false,
+            may_have_proxied: false,
             lost_device: None,
         }
     }

@@ -68,8 +68,8 @@ impl Ruleset {
     }
 
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
-        // The proxy has no connections then, and a neighbour's segments would pay for a socket lookup each.
-        if self.avoids_conntrack() && !self.has_gateway_service {
+        // Each segment of a neighbour would pay for a socket lookup.
+        if self.avoids_conntrack() && !self.may_have_proxied {
             return vec![];
         }
 

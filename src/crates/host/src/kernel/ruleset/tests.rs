@@ -154,6 +154,6 @@ fn arriving_packets_pass_no_chain_of_an_inline_server_without_a_gateways_service
     let has_prerouting = |ruleset: &Ruleset| nft_text(&ruleset.program()).contains("hook prerouting");
 
     assert!(!has_prerouting(&inline));
-    assert!(has_prerouting(&Ruleset { has_gateway_service: true, ..inline.clone() }));
+    assert!(has_prerouting(&Ruleset { may_have_proxied: true, ..inline.clone() }));
     assert!(has_prerouting(&Ruleset { highest_mark: 1, ..inline }));
 }
