@@ -408,6 +408,10 @@ impl WaitRecorder {
             let is_strict = now - self.since >= self.check.round_trip / 2;
             self.close_round_trip(if is_strict { Wait::RoundTrip } else { Wait::Overlap }, now);
             Wait::Late
+        } else if self.local == End::Server && self.last_sender.is_none() {
+            // The client's connection opens only with the target peer's reply, so its first request takes a round trip.
+            self.close(Wait::RoundTrip, now.min(Mono::from_duration(self.check.round_trip)));
+            Wait::Late
         } else if self.shortage.is_some() {
             Wait::Processor
         } else if is_too_soon {

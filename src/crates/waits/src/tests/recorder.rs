@@ -139,3 +139,12 @@ fn the_recent_times_forget_an_hour_of_silence() {
     let (recent, total) = (record.recent.times, record.total.times);
     assert_eq!((recent.of(Wait::Limit), total.of(Wait::Responding).as_secs()), (recent.total(), 3600));
 }
+
+// accepts: 125-8
+#[test]
+fn the_wait_for_the_first_request_is_a_round_trip_and_no_gap_in_its_arrival() {
+    let mut target = Flow::at(End::Server);
+    let round_trip = check().round_trip.as_millis();
+    target.poll(round_trip as u64 + 3, 0, 80, None);
+    assert_eq!(target.total_ms([Wait::RoundTrip, Wait::Late, Wait::Arriving]), [round_trip, 3, 0]);
+}
