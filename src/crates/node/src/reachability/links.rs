@@ -297,13 +297,25 @@ impl Reachability {
         Ok(secured)
     }
 
+    fn trusted_with_key(&self, key: PublicKey) -> Option<PeerId> {
+        let peers = self.store.read(|v| v.trusted_peers()).ok()?;
+        peers.iter().find(|row| row.public_key == key).map(|row| row.peer_id)
+    }
+
     /// Accepts a channel at the API port. The channel of an untrusted caller runs inside this call and only for a short time, so
     /// that it counts against the API server's limit on connections.
     pub async fn accept_channel(&self, begun: StartHandshake<Prefixed>, source: IpAddr) -> io::Result<()> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let greeted = async {
             let (mut secured, key) = self.tls.accept(&identity, begun).await?;
-            match read_frame(&mut secured).await? {
+            let first = read_frame(&mut secured).await;
+            // A proof of plain routing ends after the handshake.
+            if first.is_err()
+                && let Some(peer) = self.trusted_with_key(key)
+            {
+                self.meter.count(peer, &mut secured.get_mut().0.stream);
+            }
+            match first? {
                 Frame::Hello(hello) if hello.peer_id != identity.peer_id => Ok((secured, key, hello)),
                 _ => Err(io::Error::other("the channel does not begin with the id of another peer")),
             }

@@ -196,7 +196,8 @@ impl Reachability {
     }
 
     /// Returns whether the peer is at the other end of a new connection, which is then closed.
-    pub async fn prove(&self, peer: PeerId, stream: BoxStream) -> bool {
+    pub async fn prove(&self, peer: PeerId, mut stream: BoxStream) -> bool {
+        self.meter.count(peer, &mut stream);
         match self.link(peer).zip(self.local.identity()) {
             Some((link, identity)) => self.tls.connect(&identity, link.key, stream).await.is_ok(),
             None => false,
