@@ -1,11 +1,15 @@
 //! Compares two servers with and without Arctic on a few generated pairs. `scripts/sweep --gateways --only servers` runs more.
 
 use netns_tests::comparison::{Mode, ServerPair, Subject};
+use netns_tests::deadline::take_priority;
 use netns_tests::world::PRODUCT;
 
 #[test]
 fn two_inline_servers_see_what_they_see_by_plain_routing() {
     require!(PRODUCT);
+    // If a reload has to wait for a processor until the capture's lease has ended, the traffic takes the wire.
+    take_priority();
+
     // The first seed has a reload, a stop and the recovery. The second has a new address and a kill.
     for seed in [5, 8] {
         let pair = ServerPair::run(seed, Subject::default());
@@ -21,6 +25,7 @@ mod slow {
     #[test]
     fn a_saved_fwmark_does_not_keep_a_connection_from_the_wire() {
         require!(PRODUCT);
+        take_priority();
         let pair = ServerPair::run(611_098_830, Subject::default());
         assert!(pair.is_configured_with("ct mark != 0 meta mark set ct mark"), "the seed must generate that firewall");
         assert!(pair.passed(), "{pair}");
