@@ -18,6 +18,7 @@ use crate::deadline::{ATTEMPT, DEADLINE, SHORT, wait};
 use crate::lab::Host;
 use crate::recipe::{Reader, Recipe};
 use crate::service::{TcpService, seen_from_within};
+use crate::topology::is_alias;
 use crate::uplinks::wait_for_states;
 
 pub const WEB: &str = "192.0.2.1";
@@ -195,6 +196,16 @@ pub fn wait_for_source(from: &Host, mirror: &str, expected: &str) {
     wait(&format!("{mirror} sees {from} as {expected}"), DEADLINE, || {
         let seen = sources(from, mirror).map(|seen| seen.map_or_else(|e| format!("{e:#}"), |ip| ip.to_string()));
         ensure!(seen == [expected; 2], "TCP and UDP: {seen:?}");
+        Ok(())
+    });
+}
+
+/// Does the same for a mirror on a target peer, which sees a remote client under an alias.
+#[track_caller]
+pub fn wait_for_alias(from: &Host, mirror: &str) {
+    wait(&format!("{mirror} sees {from} under an alias"), DEADLINE, || {
+        let seen = sources(from, mirror);
+        ensure!(seen.iter().all(|seen| seen.as_ref().is_ok_and(|ip| is_alias(*ip))), "TCP and UDP: {seen:?}");
         Ok(())
     });
 }

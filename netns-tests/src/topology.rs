@@ -143,6 +143,14 @@ impl ThreeSites {
     }
 }
 
+/// Returns whether a target peer has given this address to a remote client.
+pub fn is_alias(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.octets().starts_with(&[251, 97]),
+        IpAddr::V6(address) => address.segments().starts_with(&[0xfd61, 0x7263, 0x7469, 0x6300]),
+    }
+}
+
 /// Combines an IP address and a port into a socket address.
 pub const fn at(address: IpAddr, port: u16) -> SocketAddr {
     SocketAddr::new(address, port)

@@ -8,7 +8,7 @@ use netns_tests::comparison::{Comparison, KNOWN, Offloading, Scope, Witness};
 use netns_tests::world::PRODUCT;
 
 /// Together, these seeds show every known difference, so a row that is no longer true fails the test.
-const SEEDS: [u64; 4] = [4, 10, 13, 14];
+const SEEDS: [u64; 5] = [4, 6, 10, 13, 14];
 /// Together, these seeds draw every kind of disturbance.
 const WITNESS_SEEDS: [u64; 4] = [4, 8, 27, 31];
 const DISTURBANCE_KINDS: usize = 12;

@@ -205,6 +205,7 @@ mod between_servers {
     use netns_tests::lab::{Host, Lab};
     use netns_tests::recipe::Way;
     use netns_tests::service::seen_from;
+    use netns_tests::topology::is_alias;
     use netns_tests::world::PRODUCT;
     use std::net::{IpAddr, SocketAddr};
 
@@ -270,10 +271,6 @@ mod between_servers {
 
     fn twice(address: &str) -> [IpAddr; 2] {
         [address.parse().unwrap(); 2]
-    }
-
-    fn is_alias(address: IpAddr) -> bool {
-        arctic_host::kernel::alias_network(arctic_host::kernel::Family::of(address)).contains(&address)
     }
 
     fn check_masqueraded_guests(flags: &str) {

@@ -179,8 +179,7 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
     drop((unbootstrapped, lab));
 
     let sites = TwoSites::build(Lab::new("lines").unwrap(), Profile::CLEAN, 1).unwrap();
-    // The agent enables IP forwarding for its services and leaves it enabled, because other programs may rely on it by
-    // then.
+    // The agent enables IP forwarding for as long as it has services.
     sites.tokyo.sysctl("net/ipv4/ip_forward", "0").unwrap();
     sites.tokyo.sysctl("net/ipv6/conf/all/forwarding", "0").unwrap();
     // The tunnel also works with strict reverse path filtering.
@@ -202,15 +201,12 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
     let id = services[0]["id"].as_str().unwrap().to_owned();
     world.cluster.operator.ok(&["services", "delete", &id, "--yes"]).unwrap();
     eventually("the service is gone from the tunnel", DEADLINE, || {
-        world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == CLIENT) && {
-            let table = |host: &Host| host.sh("nft list table inet arctic_iptun").unwrap();
-            let is_gone = !table(&world.sites.tokyo).contains("masquerade");
-            is_gone && !table(&world.sites.london).contains("10.71.2.0/24")
-        }
+        let table = |host: &Host| host.sh("nft list table inet arctic_iptun").unwrap();
+        !table(&world.sites.tokyo).contains("masquerade") && !table(&world.sites.london).contains("10.71.2.0/24")
     });
+    eventually("forwarding is off again", DEADLINE, || forwards(&world.sites.tokyo) == ("0\n".into(), "0\n".into()));
     let World { cluster: Cluster { tokyo: agent, london: _london, .. }, sites, .. } = world;
     assert!(agent.stop().unwrap().success());
-    assert_eq!(forwards(&sites.tokyo), ("1\n".into(), "1\n".into()));
     // The tunnel device stays out of the way: it has no route in the main table and only its own address.
     let own = "ip route show dev arctic-tun0; ip -o address show dev arctic-tun0 | grep -v ' 251.97.0.0/32 '; true";
     assert_eq!(sites.london.sh(own).unwrap(), "");

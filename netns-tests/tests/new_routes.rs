@@ -2,7 +2,7 @@
 
 use netns_tests::agent::Cli;
 use netns_tests::company::Company;
-use netns_tests::house::{Mirror, wait_for_source};
+use netns_tests::house::{Mirror, wait_for_alias, wait_for_source};
 use netns_tests::lab::Host;
 use netns_tests::recipe::Way;
 use netns_tests::world::{DEADLINE, PRODUCT, wait};
@@ -43,7 +43,7 @@ fn a_route_to_a_peer_names_its_other_family_and_all_rules_that_a_vpn_needs() {
     assert!(warnings.contains("chain INPUT of table ip filter"), "{warnings}");
     apply(&warnings, london.host());
     apply(&warnings, tokyo.host());
-    wait_for_source(london.host(), VPN[1], VPN[1]);
+    wait_for_alias(london.host(), VPN[1]);
 }
 
 #[test]

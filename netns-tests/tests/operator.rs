@@ -10,7 +10,7 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{self, API_PORT, LONDON_WAN, Profile, SERVER, SERVER_NET, TOKYO_WAN, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, eventually, wait, wait_until_proven};
 use serde_json::Value;
 
 const CLOSED_PORT: u16 = 8081;
@@ -164,6 +164,7 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
         assert!(log.contains(&format!("{reconciler} applied")), "{reconciler}: {log}");
     }
 
+    wait_until_proven(&sites.london);
     let before = comparable(&sites.london);
     assert!(cluster.london.stop().unwrap().success());
     let alone = cluster.operator.run(&["services", "list", "--url", "http://127.0.0.1:8080"]).unwrap();

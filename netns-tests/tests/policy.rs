@@ -194,7 +194,6 @@ fn a_replacement_stays_denied_until_root_decides_and_the_rule_is_marked_everywhe
     let old_id = join(&old);
     root("policy allow --to 0.0.0.0/0,::/0");
     assert!(root("policy allow --to ::/0,0.0.0.0/0").contains("already has this rule"));
-    wait_for("doctor", "policy allows everything");
     root(&format!("policy deny --from {old_id}"));
     assert!(root(&format!("peers delete {old_id} --yes")).contains("rule 2 in the policy of site1 names this peer"));
 

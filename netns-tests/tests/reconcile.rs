@@ -57,7 +57,9 @@ fn desired(revision: u64, count: u64) -> Desired {
             created_at: at,
             ports: Default::default(),
         };
-        let routes = vec![route(1, format!("10.{}.{}.0/24", n / 256, n % 256)), route(2, format!("fd00:{n:x}::/32"))];
+        // The holds of private networks would outlast the stop.
+        let routes =
+            vec![route(1, format!("198.18.{}.{}/26", n / 4, n % 4 * 64)), route(2, format!("2001:db8:{n:x}::/48"))];
         let body = ServiceBody { routes, next_route_id: 3, ..ServiceBody::plain(&format!("s{n}"), here, there, at) };
         Service { id: ServiceId::mint(at, &mut rng), version: 1, body }
     };

@@ -11,7 +11,7 @@ use netns_tests::agent::Agent;
 use netns_tests::company::{Company, Site, address};
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from_within, trickle_during};
-use netns_tests::topology::{API_PORT, at};
+use netns_tests::topology::{API_PORT, at, is_alias};
 use netns_tests::world::{
     ATTEMPT, DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, connections, eventually, metric, wait,
 };
@@ -71,10 +71,15 @@ fn serve(source: &Site, target: &str, network: &str, flags: &[&str]) {
 /// Waits until a connection of the site's host reaches a mirror from the address `seen`, without passing the site's proxy.
 #[track_caller]
 fn wait_for_packets(site: &Site, server: IpAddr, seen: IpAddr) {
+    wait_for_packets_from(site, server, |found| found == seen);
+}
+
+#[track_caller]
+fn wait_for_packets_from(site: &Site, server: IpAddr, is_expected: impl Fn(IpAddr) -> bool) {
     wait("TCP is carried as packets", DEADLINE, || {
         let proxied = connections(&site.gateway, "opened");
         let found = seen_from_within(&site.host, at(server, MIRROR_PORT), ATTEMPT)?;
-        ensure!(found == seen, "the server sees {found}");
+        ensure!(is_expected(found), "the server sees {found}");
         ensure!(connections(&site.gateway, "opened") == proxied, "the proxy has taken the connection");
         Ok(())
     });
@@ -319,10 +324,10 @@ fn the_policy_applies_and_neither_a_port_forward_nor_an_invalid_segment_gets_pas
     let Sites { office, branch, .. } = &sites;
     let opens = |to: SocketAddr| branch.host.run(|| TcpStream::connect_timeout(&to, SHORT)).is_ok();
     let _mirror = TcpService::mirror(&office.gateway, at(address(1, 1), MIRROR_PORT)).unwrap();
-    wait_for_packets(branch, address(1, 1), address(1, 1));
+    wait_for_packets_from(branch, address(1, 1), is_alias);
     let forward = "type nat hook prerouting priority dstnat; ip daddr 10.71.1.9 dnat to 10.71.1.1";
     office.gateway.sh(&format!("nft 'table ip ports {{ chain c {{ {forward}; }}; }}'")).unwrap();
-    wait_for_packets(branch, address(1, 9), address(1, 1));
+    wait_for_packets_from(branch, address(1, 9), is_alias);
     assert!(!opens(at(address(1, 1), API_PORT)) && !opens(at(address(1, 9), API_PORT)));
 
     // Without its conntrack entry, a FIN is invalid, and NAT leaves its alias in place.
@@ -346,20 +351,14 @@ fn the_policy_applies_and_neither_a_port_forward_nor_an_invalid_segment_gets_pas
 }
 
 #[test]
-fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() {
+fn a_connection_outlasts_a_change_of_the_setting_and_is_reset_when_its_route_goes() {
     require!(PRODUCT);
     let sites = Sites::with_packets("packets-change", &[]);
     let cli = &sites.branch.cli;
-    // Without any service for packets, no rule knows their conntrack label, as in an earlier release.
-    let knows_label = || {
-        let rules = sites.branch.gateway.sh("nft list ruleset").unwrap();
-        rules.contains("ct label 97") || rules.contains("ct label set 97")
-    };
-    assert!(knows_label());
-    let stream = sites.connect();
+    let mut stream = sites.connect();
     cli.ok(&["services", "update", SERVICE, "--no-tcp-as-packets", "--wait"]).unwrap();
-    assert!(!knows_label());
-    assert_is_reset(&sites, stream);
+    echoes(&mut stream);
+    sites.assert_nothing_left_in_clear();
 
     // A connection of the proxy stays there.
     let mut proxied = sites.connect();
@@ -391,14 +390,15 @@ fn a_connection_does_not_go_on_in_clear_after_the_last_route_of_its_host() {
 }
 
 #[test]
-fn a_connection_whose_route_falls_to_the_proxy_is_reset_in_the_capture_mode_input() {
+fn a_connection_whose_route_falls_to_the_proxy_goes_on_in_the_capture_mode_input() {
     require!(PRODUCT);
     let sites = Sites::with_packets("packets-fall", &[]);
     let cli = &sites.branch.cli;
     cli.ok(&["capture", "set", "input", "--wait"]).unwrap();
-    let stream = sites.connect();
+    let mut stream = sites.connect();
     cli.ok(&["routes", "delete", OFFICE_NET, "--service", SERVICE, "--yes", "--wait"]).unwrap();
-    assert_is_reset(&sites, stream);
+    echoes(&mut stream);
+    sites.assert_nothing_left_in_clear();
 }
 
 #[test]
@@ -465,6 +465,9 @@ fn a_fallback_target_takes_over() {
     sites.company.internet.ip(&format!("address add {server} dev lo")).unwrap();
     let _mirror = TcpService::mirror(&sites.company.internet, at(server, MIRROR_PORT)).unwrap();
     wait("the branch knows the fallback", DEADLINE, || sites.branch.reaches(3).map(drop));
+    for target in [&spare, &sites.office] {
+        target.cli.ok(&["policy", "allow", "--to", "198.18.0.0/24", "--wait"]).unwrap();
+    }
     serve(&sites.branch, "site3", "198.18.0.0/24", &["--or", "site1"]);
     wait_for_packets(&sites.branch, server, [10, 70, 3, 2].into());
     spare.agent.stop().unwrap();

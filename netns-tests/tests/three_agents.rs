@@ -80,8 +80,8 @@ fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it(
     // The service is created via london, but oslo owns it and carries its traffic.
     let create = ["services", "create", "--source-peer", "oslo", "--target-peer", "tokyo", "--name", "osl-tyo"];
     operator.ok(&create).unwrap();
-    operator.ok(&["routes", "add", "--service", "osl-tyo", "--dest-cidr", "10.99.0.0/16"]).unwrap();
-    wait_for_table(&trio.sites.oslo, "10.99.0.0/16").unwrap();
+    operator.ok(&["routes", "add", "--service", "osl-tyo", "--dest-cidr", "198.18.0.0/16"]).unwrap();
+    wait_for_table(&trio.sites.oslo, "198.18.0.0/16").unwrap();
 
     let states = |operator: &Cli, address| {
         let all = operator.json::<Vec<Value>>(&["services", "list", "--url", &url(address)]).unwrap();
@@ -95,7 +95,7 @@ fn a_third_peer_joins_by_voucher_and_after_deletion_only_an_operator_re_adds_it(
         eventually("oslo's service is gone", Vec::<String>::new(), || states(host, address));
     }
     eventually("oslo captures nothing any more", false, || {
-        trio.sites.oslo.sh("nft list ruleset").unwrap().contains("10.99.0.0/16")
+        trio.sites.oslo.sh("nft list ruleset").unwrap().contains("198.18.0.0/16")
     });
 
     let (oslo, tokyo) = (format!("{}:{API_PORT}", ThreeSites::OSLO), url(ThreeSites::TOKYO));

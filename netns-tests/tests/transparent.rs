@@ -119,10 +119,15 @@ mod sites {
     /// The datagrams are large enough to be fragmented in both directions.
     #[track_caller]
     fn is_seen_as(client: &Host, server: IpAddr, expected: IpAddr) {
-        wait(&format!("{server} sees {expected}"), DEADLINE, || {
+        is_seen(client, server, |seen| seen == expected);
+    }
+
+    #[track_caller]
+    fn is_seen(client: &Host, server: IpAddr, is_expected: impl Fn(IpAddr) -> bool) {
+        wait(&format!("{server} sees the expected address"), DEADLINE, || {
             let by_udp = ask_udp(client, at(server, DNS), &[7; 1800], SHORT)?;
             let by_tcp = seen_from_within(client, at(server, MIRROR_PORT), ATTEMPT)?;
-            ensure!([by_tcp, by_udp] == [expected; 2], "it sees {by_tcp} by TCP and {by_udp} by UDP");
+            ensure!(is_expected(by_tcp) && is_expected(by_udp), "it sees {by_tcp} by TCP and {by_udp} by UDP");
             Ok(())
         });
     }
@@ -135,7 +140,7 @@ mod sites {
     }
 
     #[test]
-    fn servers_on_and_behind_a_gateway_see_it_or_the_client_in_both_families() {
+    fn servers_on_and_behind_a_gateway_see_an_alias_the_gateway_or_the_client() {
         require!(PRODUCT);
         let (_company, mut office, branch) = two_sites("kept");
         let v6 = |site: u8, host: u8| IpAddr::from([0xfd71, site.into(), 0, 0, 0, 0, 0, host.into()]);
@@ -157,7 +162,10 @@ mod sites {
                 }
             }
         };
-        all_see(1, 1);
+        for ip in [address, v6] {
+            is_seen(&branch.host, ip(1, 1), netns_tests::topology::is_alias);
+            is_seen_as(&branch.host, ip(1, 2), ip(1, 1));
+        }
         // The gateways have no IPv6 default route.
         is_seen_as(&branch.gateway, v6(1, 2), v6(1, 1));
 

@@ -6,7 +6,7 @@ use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::deadline::ATTEMPT;
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from_within};
-use netns_tests::topology::at;
+use netns_tests::topology::{at, is_alias};
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, eventually, wait};
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -154,7 +154,7 @@ fn a_member_inside_a_site_stays_local_and_its_gateway_stands_in_for_it() {
         Ok(())
     });
     reaches(&near.host, 12, address(2, 2));
-    eventually("the member's own offer is used", DEADLINE, || seen(&far.host, 2)[0] == Some(address(2, 2)));
+    eventually("the member's own offer is used", DEADLINE, || seen(&far.host, 2)[0].is_some_and(is_alias));
     agent.stop().unwrap();
     reaches(&far.host, 2, address(2, 1));
 

@@ -1,5 +1,7 @@
 //! The differences that docs/guide/limits.md lists. Each is recognised as narrowly as possible, so that it hides no other.
 
+use crate::topology::is_alias;
+
 use super::{
     client::Kind,
     flow::{
@@ -7,7 +9,7 @@ use super::{
         Probe,
     },
     generator::Settings,
-    plan::{DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, is_alias, port},
+    plan::{DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port},
 };
 
 /// What has happened before a probe, as far as a known difference depends on it.

@@ -63,14 +63,6 @@ impl Address {
     }
 }
 
-/// Returns whether a target peer has given this address to a remote client.
-pub(crate) fn is_alias(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.octets().starts_with(&[251, 97]),
-        IpAddr::V6(address) => address.segments().starts_with(&[0xfd61, 0x7263, 0x7469, 0x6300]),
-    }
-}
-
 pub(crate) const GATEWAY_WAN: Address = Address(70, 0, 1);
 pub(crate) const FAR_WAN: Address = Address(70, 0, 2);
 pub(crate) const PROVIDER: Address = Address(70, 0, 3);
