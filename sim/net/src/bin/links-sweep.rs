@@ -149,7 +149,7 @@ fn main() -> ExitCode {
         let named = FlowCase::named().into_iter().filter(|_| options.named);
         let cases = named.chain(links.iter().flat_map(FlowCase::recorded)).chain(seeds.map(FlowCase::generated));
         let cases = Vec::from_iter(cases.filter(|case| is_selected(&case.link) && case.name.contains(&options.only)));
-        return report_flows(run_all(&cases, |case| case.compare(options.runs.get(), time)), options.worst);
+        return report_flows(run_all(&cases, |case| case.compare(1..=options.runs.get(), time)), options.worst);
     }
     links.extend(seeds.clone().map(Link::generated));
     links.retain(is_selected);

@@ -18,7 +18,7 @@ use crate::{
     trace::Trace,
     world::ns,
 };
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
 /// A stream's delay and loss count from this time on, and its packets have this long to arrive.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -76,9 +76,10 @@ pub struct FlowComparison {
 }
 
 impl FlowCase {
-    pub fn compare(&self, runs: u64, time: Duration) -> FlowComparison {
+    /// Returns the median of each figure over these seeds.
+    pub fn compare(&self, seeds: RangeInclusive<u64>, time: Duration) -> FlowComparison {
         let median = |run: &dyn Fn(u64) -> FlowFigures| {
-            let all = Vec::from_iter((1..=runs).map(run));
+            let all = Vec::from_iter(seeds.clone().map(run));
             let of = |figure: fn(&FlowFigures) -> f64| {
                 let mut values = Vec::from_iter(all.iter().map(figure));
                 values.sort_by(f64::total_cmp);

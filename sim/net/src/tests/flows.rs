@@ -10,7 +10,7 @@ fn case(name: &str) -> FlowCase {
 
 fn assert_no_worse(names: &[&str]) {
     for name in names {
-        let comparison = case(name).compare(1, seconds(12));
+        let comparison = case(name).compare(1..=1, seconds(12));
         assert!(comparison.harm() <= 1.0, "{comparison}");
     }
 }
@@ -27,7 +27,7 @@ fn parity_leaves_a_slow_or_nearly_full_line_to_the_data() {
 
 #[test]
 fn a_stream_at_twice_the_lines_rate_loses_only_what_does_not_fit() {
-    let comparison = case("echo/overload").compare(1, seconds(12));
+    let comparison = case("echo/overload").compare(1..=1, seconds(12));
     assert!(comparison.arctic.worst_second_loss <= comparison.plain.worst_second_loss + 0.12, "{comparison}");
 }
 
@@ -136,14 +136,14 @@ mod slow {
     #[test]
     fn downloads_of_every_shape_stay_fast_on_lossy_links() {
         for name in ["quic/ocean", "small-packets/bursts", "paced/bursts", "segments/ocean"] {
-            let comparison = case(name).compare(1, seconds(15));
+            let comparison = case(name).compare(1..=1, seconds(15));
             assert!(comparison.arctic.mbps >= 0.75 * comparison.ideal.mbps, "{comparison}");
         }
     }
 
     /// The download must get the share `least` of its rate by plain routing without loss.
     fn assert_download_is_fast_and_call_no_worse(name: &str, least: f64) {
-        let runs = Runs::of(name, FEWER_SEEDS, |seed| case(name).compare(seed, seconds(20)));
+        let runs = Runs::of(name, FEWER_SEEDS, |seed| case(name).compare(seed..=seed, seconds(20)));
         runs.assert_percentile("harm", at_most(1.0), FlowComparison::harm);
         runs.assert_percentile("share of the ideal rate", at_least(least), |run| run.arctic.mbps / run.ideal.mbps);
     }
@@ -164,7 +164,7 @@ mod slow {
     fn a_download_keeps_its_window_while_a_mobile_link_is_slow() {
         let trace = Trace::parse("3000 8 50 0\n3000 1 50 0").unwrap();
         for case in FlowCase::recorded(&Link::traced("mobile", trace)).take(2) {
-            let comparison = case.compare(1, seconds(30));
+            let comparison = case.compare(1..=1, seconds(30));
             assert!(comparison.harm() <= 1.0, "{comparison}");
         }
     }
