@@ -141,22 +141,23 @@ mod slow {
         }
     }
 
-    /// The download must get this share of its rate by plain routing without loss.
-    fn assert_download_is_fast_and_call_no_worse(name: &str, share: Goal) {
+    /// The download must get the share `least` of its rate by plain routing without loss.
+    fn assert_download_is_fast_and_call_no_worse(name: &str, least: f64) {
         let runs = Runs::of(name, FEWER_SEEDS, |seed| case(name).compare(seed..=seed, seconds(20)));
         runs.assert_percentile("harm", at_most(1.0), FlowComparison::harm);
-        runs.assert_percentile("share of the ideal rate", share, |run| run.arctic.mbps / run.ideal.mbps);
+        runs.assert_percentile("share of the ideal rate", at_least(least), |run| run.arctic.mbps / run.ideal.mbps);
     }
 
     #[test]
     fn a_download_beside_a_call_in_one_flow_is_faster_and_the_call_no_worse() {
-        assert_download_is_fast_and_call_no_worse("call-and-download/far", at_least(0.5).missed_with(0.46));
+        assert_download_is_fast_and_call_no_worse("call-and-download/far", 0.5);
     }
 
     #[test]
     fn a_download_beside_a_call_in_wireguard_stays_fast_and_the_call_no_worse() {
-        assert_download_is_fast_and_call_no_worse("call-in-wireguard/bursts", at_least(0.6));
-        assert_download_is_fast_and_call_no_worse("call-in-wireguard/ocean", at_least(0.6).missed_with(0.42));
+        for name in ["call-in-wireguard/bursts", "call-in-wireguard/ocean"] {
+            assert_download_is_fast_and_call_no_worse(name, 0.6);
+        }
     }
 
     #[test]
