@@ -2,6 +2,7 @@
 
 use super::{
     running::{Running, reloadable_agent},
+    saved_data::SavedData,
     service_user,
     systemd::{SERVICE, failed, started, systemctl},
 };
@@ -146,7 +147,7 @@ pub(crate) async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<()
         log.warn(&format!("the upgrade closes {} connections that run through this host", shown(cut)));
     }
     running.halt().await?;
-    let copy = match Saved::of(&settings.config.data_dir) {
+    let copy = match SavedData::of(&settings.config.data_dir) {
         Ok(copy) => copy,
         // The copy can fail, for example on a full disk. Nothing has changed yet, so start the old agent again.
         Err(e) => {
@@ -442,51 +443,6 @@ impl Settings {
         let cleared = daemon::clear_kernel_of(&self.config).await;
         cleared.map_err(|e| CliError::internal(format!("cannot remove the agent's rules from the kernel: {e}")))
     }
-}
-
-/// A copy of a stopped agent's data files, taken before an upgraded binary modifies them.
-struct Saved {
-    data: PathBuf,
-    copy: PathBuf,
-}
-
-impl Saved {
-    fn of(data: &Path) -> Result<Self, CliError> {
-        let saved = Self { data: data.to_owned(), copy: data.join("before-upgrade") };
-        saved.remove();
-        let made = fs::DirBuilder::new().mode(0o700).create(&saved.copy);
-        made.map_err(|e| failed(&saved.copy, &e))?;
-        copy_files(&saved.data, &saved.copy)?;
-        Ok(saved)
-    }
-
-    fn restore(&self) -> Result<(), CliError> {
-        for entry in files_in(&self.data)? {
-            gone(&entry, fs::remove_file(&entry))?;
-        }
-        copy_files(&self.copy, &self.data)?;
-        self.remove();
-        Ok(())
-    }
-
-    fn remove(&self) {
-        drop(fs::remove_dir_all(&self.copy));
-    }
-}
-
-fn files_in(directory: &Path) -> Result<Vec<PathBuf>, CliError> {
-    let cannot = |e| failed(directory, &e);
-    let entries = fs::read_dir(directory).map_err(cannot)?.collect::<Result<Vec<_>, _>>().map_err(cannot)?;
-    Ok(entries.into_iter().map(|entry| entry.path()).filter(|path| path.is_file()).collect())
-}
-
-fn copy_files(from: &Path, to: &Path) -> Result<(), CliError> {
-    for file in files_in(from)? {
-        let copy = to.join(file.file_name().unwrap_or_default());
-        let copied = fs::copy(&file, &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
-        copied.map_err(|e| failed(&copy, &e))?;
-    }
-    Ok(())
 }
 
 /// Returns the output of `program --version`. An upgrade uses this to detect a broken or wrong binary before it stops

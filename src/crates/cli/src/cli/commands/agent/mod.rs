@@ -4,5 +4,6 @@ pub(super) mod boot_guard;
 pub(super) mod check;
 pub(crate) mod install;
 pub(super) mod running;
+mod saved_data;
 mod service_user;
 pub(crate) mod systemd;
