@@ -147,18 +147,23 @@ impl Connections {
         lock(&self.busy).values().cloned().collect()
     }
 
-    /// Forgets the connections that have ended, or have been idle for too long.
-    pub(super) fn expire(&self, now: Mono) {
+    /// Forgets the connections that have ended, or have been idle for too long. Returns those whose handshake may be stuck.
+    pub(super) fn expire(&self, now: Mono) -> Vec<Arc<Followed>> {
+        let mut stuck = vec![];
         let mut all = lock(&self.all);
         let idle_max = if all.len() > CONNECTIONS_MAX / 4 * 3 { CROWDED_IDLE_MAX } else { IDLE_MAX };
         all.retain(|_, followed| {
             let state = &mut *lock(&followed.state);
             state.connection.drop_stale_copies(now);
             state.charge();
+            if state.connection.may_lack_last_ack() {
+                stuck.push(followed.clone());
+            }
 
             let limit = if state.connection.is_established() { idle_max } else { CLOSED_MAX };
             state.task.is_some() || now.saturating_since(state.seen_at) < limit
         });
+        stuck
     }
 }
 

@@ -78,7 +78,7 @@ impl Running {
     /// Does what is due once a second.
     fn keep_house(self: &Arc<Self>, plan: Option<&WirePlan>) {
         let now = self.sessions().now();
-        self.connections.expire(now);
+        self.tend_connections(now);
         self.streams.expire(now);
         self.with_output(|out| self.with_gate(out, |gate| gate.expire(now)));
         self.free_stale_pins();

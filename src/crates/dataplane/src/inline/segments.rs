@@ -190,6 +190,15 @@ impl Running {
         }
     }
 
+    /// Does what is due for the connections once a second.
+    pub(super) fn tend_connections(self: &Arc<Self>, now: Mono) {
+        for stuck in self.connections.expire(now) {
+            self.with_output(|out| {
+                self.with_connection(out, &stuck, |connection, _, _, produced| connection.repeat_last_ack(produced));
+            });
+        }
+    }
+
     /// Runs `work` on a connection, with this agent's doubt about all connections. Then does what that calls for.
     fn with_connection<T>(
         self: &Arc<Self>,

@@ -13,6 +13,8 @@ const MSS_COUNTED_MAX: u16 = 1400;
 const MSS_SMALL_BELOW: u16 = 1240;
 /// An end that acknowledges anything this quickly is near its agent.
 const NEAR: Duration = Duration::from_millis(10);
+/// The most repetitions of a handshake's last ACK. They end well before the cookie of `synproxy` expires.
+const REPEATS_MAX: u8 = 30;
 /// The initial hop limits of operating systems. A packet that still has one has passed no router.
 const INITIAL_HOP_LIMITS: [u8; 3] = [64, 128, 255];
 
@@ -67,8 +69,10 @@ pub(super) struct Handshake {
     distance: Distance,
     is_unusual: bool,
     mss: u16,
-    /// Whether the latest arriving segment is a SYN-ACK with a closed window, as `synproxy` sends it.
-    pub awaits_window: bool,
+    /// How often the last ACK may still be repeated. That is never, unless the latest arriving segment is a SYN-ACK with a closed window.
+    pub repeats_left: u8,
+    /// Whether the local end has acknowledged the SYN-ACK.
+    pub has_last_ack: bool,
 }
 
 impl Handshake {
@@ -103,10 +107,12 @@ impl Handshake {
             self.follow_syn(segment, is_leaving, view);
         } else if self.is_open() {
             self.is_unusual |= head.stamps.is_some() != view.has_stamps;
+            self.has_last_ack |= is_leaving;
         }
         self.is_unusual |= segment.is_unusual;
         if !is_leaving {
-            self.awaits_window = head.has(SYN) && head.has(ACK) && head.window == 0;
+            let is_closed = head.has(SYN) && head.has(ACK) && head.window == 0;
+            self.repeats_left = if is_closed { REPEATS_MAX } else { 0 };
         }
 
         self.distance = match is_leaving {

@@ -246,10 +246,6 @@ impl Connection {
         self.has_finished[0] |= self.feeding.as_ref().is_some_and(|feeding| feeding.has_finished);
         let is_probe = segment.is_bare_ack() && head.seq + 1 == self.view.shown_ack();
         self.follow_local(segment, is_probe);
-        if is_probe && self.handshake.awaits_window {
-            // The session may have lost the handshake's last ACK. `synproxy` never asks for it again, and ignores window probes.
-            out.send(&Segment::new(Head { seq: head.seq + 1, ..head }, &[]));
-        }
 
         let is_fed = self.feeding.is_some();
         let Some((sending, view)) = self.sending() else {
@@ -586,6 +582,20 @@ impl Connection {
             self.handshake = Handshake::default();
         }
         loss.map_or(Ok(()), Err)
+    }
+
+    /// Returns whether the session may have lost the handshake's last ACK, and the server would never ask for it again.
+    ///
+    /// That is so with `synproxy`, whose SYN-ACK has a closed window. It keeps no state, and ignores window probes.
+    pub fn may_lack_last_ack(&self) -> bool {
+        self.handshake.repeats_left > 0 && self.handshake.has_last_ack && self.has_finished == [false; 2]
+    }
+
+    pub fn repeat_last_ack(&mut self, out: &mut impl Outputs) {
+        if self.may_lack_last_ack() {
+            self.handshake.repeats_left -= 1;
+            out.send(&Segment::new(self.view.ack_for_remote(self.view.remote.ack), &[]));
+        }
     }
 
     /// Returns true once, after the connection has ended without the other agent knowing of its loss.

@@ -95,21 +95,23 @@ fn small_exchanges_and_doubted_connections_get_no_early_acks() {
 
 // accepts: 126-1
 #[test]
-fn a_window_probe_repeats_the_handshakes_last_ack_until_synproxy_responds() {
+fn a_handshakes_last_ack_is_repeated_until_synproxy_responds() {
     let (mut connection, mut out, now) = (Connection::default(), Sink::default(), Mono::default());
     let segment = |flags, seq, ack| Segment::new(Head { flags, seq: Seq(seq), ack: Seq(ack), ..Head::default() }, &[]);
     connection.handle_leaving(now, &segment(SYN, 100, 0), true, &mut out);
     connection.handle_arriving(now, &segment(SYN | ACK, 500, 101), None, &mut out);
-    connection.handle_leaving(now, &segment(ACK, 101, 501), true, &mut out);
-    assert!(out.sent.is_empty());
+    connection.repeat_last_ack(&mut out);
+    assert!(out.sent.is_empty(), "the client's firewall may have dropped the SYN-ACK");
 
-    let probe = segment(ACK, 100, 501);
-    assert_eq!(connection.handle_leaving(now, &probe, true, &mut out), Verdict::Pass);
-    assert_eq!(Vec::from_iter(out.sent.iter().map(|sent| sent.head)), [segment(ACK, 101, 501).head]);
+    let last_ack = segment(ACK, 101, 501);
+    connection.handle_leaving(now, &last_ack, true, &mut out);
+    connection.repeat_last_ack(&mut out);
+    connection.handle_leaving(now, &segment(ACK, 100, 501), true, &mut out);
+    connection.repeat_last_ack(&mut out);
+    assert_eq!(Vec::from_iter(out.sent.iter().map(|sent| sent.head)), [last_ack.head; 2]);
 
     connection.handle_arriving(now, &segment(ACK, 501, 101), None, &mut out);
-    connection.handle_leaving(now, &probe, true, &mut out);
-    assert_eq!(out.sent.len(), 1);
+    assert!(!connection.may_lack_last_ack());
 }
 
 // accepts: 126-1
