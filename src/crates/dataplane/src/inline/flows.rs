@@ -22,6 +22,7 @@ const IDLE_SECONDS_MAX: u32 = 60;
 const CLOSED_SECONDS_MAX: u32 = 3;
 const IDLE: &str = "no packets for one minute";
 const REFUSED: &str = "the server refused the connection";
+const BLOCKED: &str = "its probe has not reached the peer, so a firewall between the servers probably blocks it";
 const NO_BULK: &str = "it has not sent in bulk";
 /// The most flows that are listed. The packets of further ones count only in their service's totals and in the usage.
 const FLOWS_MAX: usize = 16_384;
@@ -190,6 +191,17 @@ impl Flows {
     /// Returns the place of a listed flow's leaving packets.
     pub(crate) fn placement(&self, key: &Flow) -> Option<Placed> {
         self.0.get(key).map(|flow| Placed { service: flow.service, to_target: flow.has_local_client })
+    }
+
+    /// Returns this host's TCP connections that have had nothing but their SYN.
+    pub(crate) fn unanswered(&self) -> impl Iterator<Item = Flow> {
+        self.0.iter().filter(|(_, flow)| flow.is_opening && flow.has_local_client).map(|(key, _)| *key)
+    }
+
+    pub(crate) fn end_blocked(&mut self, key: &Flow) {
+        if let Some(flow) = self.0.remove(key) {
+            flow.listed.refuse(BLOCKED);
+        }
     }
 
     /// Ends the flows that have been idle for too long, or have lost their service. Call this once per second.

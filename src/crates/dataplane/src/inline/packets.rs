@@ -447,7 +447,22 @@ impl Running {
         }
     }
 
+    /// Lists the connections as refused whose SYN the wire has not passed.
+    fn end_blocked_flows(&self) {
+        let unanswered = Vec::from_iter(lock(&self.packets).flows.unanswered());
+        for key in unanswered {
+            let Ok(local) = lock(&self.packets).local_address(key.local.ip()) else { continue };
+            let on_interface = Flow { local: (local, key.local.port()).into(), ..key };
+            let is_blocked = lock(&self.admission).gate.is_blocked(on_interface);
+            if is_blocked {
+                lock(&self.packets).flows.end_blocked(&key);
+            }
+        }
+    }
+
     pub(super) fn handle_second(&self) {
+        self.end_blocked_flows();
+
         let mut packets = lock(&self.packets);
         let Packets { forwarding, flows, .. } = &mut *packets;
         flows.expire(|service| forwarding.services.contains_key(&service));
