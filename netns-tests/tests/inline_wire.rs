@@ -54,6 +54,7 @@ fn a_port_that_the_provider_closes_stays_closed_and_one_that_it_opens_is_carried
         assert!(sources(&london, address).iter().all(Result::is_err), "{address} is reached");
     }
     wait_for_output(&way, "london", &["status"], "because its probe has not reached tokyo");
+    wait_for_output(&way, "london", &["flows", "--state", "refused", "-o", "wide"], "a firewall between the servers");
 
     nft(way.internet(), "delete table inet group");
     block(&way, &format!("th dport {PORT}"));
@@ -199,6 +200,36 @@ fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_po
         assert_eq!(server.sh("cat /proc/sys/net/ipv4/ip_forward").unwrap().trim(), "0");
         assert!(!server.kernel_state().unwrap().contains("svc_"));
     }
+}
+
+// accepts: 127-5
+#[test]
+fn a_wider_route_leaves_the_inline_server_out_of_its_tunnel() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let (london, shell) = (host(&way, "london"), way.shell("london"));
+    let _mirrors = [IPV4[1], IPV6[1]].map(|address| Mirror::start(&host(&way, "tokyo"), address).unwrap());
+    block(&way, &format!("th dport {PORT}"));
+
+    for ([own, server], network) in [(IPV4, "203.0.113.0/24"), (IPV6, "2001:db8:2::/64")] {
+        shell.ok(&["routes", "add", network, "--via", "tokyo", "--class", "background"]).unwrap();
+
+        let explain = ["routes", "explain", "--src", own, "--dst", server];
+        wait_for_output(&way, "london", &explain, "the destination is an inline server");
+        wait_for_output(&way, "london", &explain, "both ends are inline servers");
+        wait_for_source(&london, server, own);
+    }
+}
+
+// accepts: 128-2
+#[test]
+fn doctor_says_how_to_delete_the_service_of_a_direct_route_whose_peer_has_left() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    way.shell("london").ok(&["routes", "add", &format!("{}/32", IPV4[1]), "--via", "tokyo", "--direct"]).unwrap();
+
+    way.shell("tokyo").ok(&["remove-self", "--yes"]).unwrap();
+    wait_for_output(&way, "london", &["doctor"], "arctic services delete");
 }
 
 // accepts: 127-6
