@@ -201,6 +201,8 @@ impl Behaviour {
             _ if has_data && sending.is_tcp => Kind::Download,
             State::Elastic if has_data && is_mixed => Kind::Mixed,
             State::Elastic if has_data => Kind::Download,
+            // A download may be joining the call, and a loss in its first flight would end its slow start.
+            State::New if has_data && self.size >= FULL_PACKET_BYTES as usize => Kind::New,
             _ if self.is_call(now) => Kind::Call,
             State::New if has_data => Kind::New,
             _ if has_data || self.cadence.is_bulk() => Kind::Stream,

@@ -300,10 +300,12 @@ impl Protector {
         // Parity that has not been earned yet needs ample room, because at a low rate there is one for each packet.
         let is_early =
             is_light || matches!(content, Content::Mixed) || (2.0 * credit > CREDIT_MAX.as_secs_f64() && !path.is_full);
+        // A mixed flow has no retransmission, so the receiver's wait must span the two parity packets that a double loss needs.
+        let early_wait = BRIEF_WAIT / if matches!(content, Content::Mixed) { 3 } else { 2 };
         encoder.due = if wants_parity || encoder.owed >= encoder.parity_bytes() {
             Some(now)
         } else {
-            encoder.due.or(is_early.then(|| now + BRIEF_WAIT / 2))
+            encoder.due.or(is_early.then(|| now + early_wait))
         };
         encoder.is_light = is_light;
         encoder.dscp = dscp;
