@@ -204,21 +204,20 @@ fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_po
 
 // accepts: 127-5
 #[test]
-fn a_wider_route_leaves_the_inline_server_out_of_its_tunnel() {
+fn a_wider_route_that_would_cut_off_the_inline_server_is_refused() {
     require!(PRODUCT);
     let way = inline_pair();
-    let (london, shell) = (host(&way, "london"), way.shell("london"));
-    let _mirrors = [IPV4[1], IPV6[1]].map(|address| Mirror::start(&host(&way, "tokyo"), address).unwrap());
-    block(&way, &format!("th dport {PORT}"));
+    let add = |network| way.shell("london").run(&["routes", "add", network, "--via", "tokyo", "--class", "background"]);
 
-    for ([own, server], network) in [(IPV4, "203.0.113.0/24"), (IPV6, "2001:db8:2::/64")] {
-        shell.ok(&["routes", "add", network, "--via", "tokyo", "--class", "background"]).unwrap();
-
-        let explain = ["routes", "explain", "--src", own, "--dst", server];
-        wait_for_output(&way, "london", &explain, "the destination is an inline server");
-        wait_for_output(&way, "london", &explain, "both ends are inline servers");
-        wait_for_source(&london, server, own);
+    for (network, server) in [("203.0.113.0/24", "203.0.113.20/32"), ("2001:db8:2::/64", "2001:db8:2::20/128")] {
+        let said = add(network).unwrap().stderr;
+        assert!(said.contains("would cut off") && said.contains(server), "{said}");
     }
+    let services = way.shell("london").run(&["routes", "list"]).unwrap().stdout;
+    assert!(!services.contains("/24") && !services.contains("/64"), "{services}");
+
+    way.shell("tokyo").ok(&["policy", "allow", "--to", "203.0.113.0/24"]).unwrap();
+    eventually("the route is accepted", DEADLINE, || !add("203.0.113.0/24").unwrap().stderr.contains("Error"));
 }
 
 // accepts: 128-2

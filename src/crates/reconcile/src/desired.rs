@@ -66,7 +66,7 @@ pub struct Desired {
     pub policy: Option<Arc<Policy>>,
     pub limits: DeliveryLimits,
     pub classes: ClassTable,
-    /// The direct routes of this host, which `services` does not have, and the inline servers within its wider routes.
+    /// The direct routes of this host. They capture nothing, so `services` does not have them.
     pub direct_routes: Vec<(Selector, Cause)>,
     /// The routes of this host that yield to its own routing.
     pub default_routes: BTreeSet<(ServiceId, RouteId)>,

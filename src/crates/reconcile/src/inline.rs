@@ -5,34 +5,32 @@ use super::desired::{Compiled, Desired};
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
     model::{OptionsByService, PeerId, Route, RouteKind, ServiceBody, ServiceId},
-    routing::{CompiledRoute, InlineRoute, InlineTable},
+    routing::{CompiledRoute, InlineRoute, InlineTable, is_single_address},
 };
-use arctic_host::kernel::{Cause, Selector};
-use ipnet::IpNet;
+use arctic_host::kernel::Family;
+use std::net::IpAddr;
 
 /// Returns the inline peer at the other end of a service that the operator has made. One that fails closed needs its tunnel.
 pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
     let other = if body.source_peer_id == local { body.target_peer_id } else { body.source_peer_id };
     let is_plain = !body.automatic && !body.fail_closed && !body.requires_interface;
-    (is_plain && body.has_end(local) && table.peers.contains_key(&other)).then_some(other)
+    let is_end = [body.source_peer_id, body.target_peer_id].contains(&local);
+    (is_plain && is_end && table.peers.contains_key(&other)).then_some(other)
 }
 
-/// Returns the addresses that the target of such a service offers inline, as far as a route covers them.
-fn covered(table: &InlineTable, other: PeerId, is_outgoing: bool, route: &Route) -> Vec<IpNet> {
-    let offered = match is_outgoing {
-        true => table.peers[&other].addresses.clone(),
-        false => table.own.iter().flat_map(|own| &own.addresses).map(|address| address.offered).collect(),
-    };
-    let is_covered = |address: &IpNet| {
-        route.dest_cidr.is_none_or(|dest| dest.contains(address))
-            && route.source_cidr.is_none_or(|source| source.addr().is_ipv4() == address.addr().is_ipv4())
-    };
-    IpNet::aggregate(&offered.into_iter().map(IpNet::from).filter(is_covered).collect())
+/// Returns an inline address of the target that a route of this host would put into its tunnel, because it is wider than that address.
+pub fn tunnelled_server(table: &InlineTable, body: &ServiceBody, route: &Route) -> Option<IpAddr> {
+    let target = inline_peer_of(table, body.source_peer_id, body)?;
+    let dest = route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))?;
+    table.peers[&target].addresses.iter().copied().find(|address| dest.contains(address) && !is_single_address(dest))
 }
 
-/// Returns whether a route of such a service leads to nothing but those addresses.
+/// Returns whether a route of such a service leads to an address that its target offers inline.
 fn leads_to_server(table: &InlineTable, other: PeerId, is_outgoing: bool, route: &Route) -> bool {
-    route.dest_cidr.is_some_and(|dest| covered(table, other, is_outgoing, route) == [dest])
+    route.dest_cidr.filter(|dest| is_single_address(*dest)).is_some_and(|dest| match is_outgoing {
+        true => table.peers[&other].addresses.contains(&dest.addr()),
+        false => table.own.as_ref().is_some_and(|own| own.with_offered(dest.addr()).is_some()),
+    })
 }
 
 /// Returns whether a route only chooses how two inline servers treat their traffic, so that nothing about gateways applies to it.
@@ -49,7 +47,7 @@ pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &Option
         let is_outgoing = service.body.source_peer_id == local;
         for route in &service.body.routes {
             let is_direct = options.get(&service.id).is_some_and(|options| options.is(route.id, RouteKind::Direct));
-            if is_direct || !covered(&desired.inline, other, is_outgoing, route).is_empty() {
+            if is_direct || leads_to_server(&desired.inline, other, is_outgoing, route) {
                 let (source, dest, ports) = (route.source_cidr, route.dest_cidr, route.ports.clone());
                 let rank = CompiledRoute::new(service, route).rank();
                 found.push((
@@ -67,21 +65,13 @@ pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &Option
     }
 }
 
-/// Keeps those routes from making a tunnel to the server. A wider one keeps its tunnel for the other addresses, and a service without
-/// any such route needs none of a gateway's rules.
-pub(super) fn withdraw_routes(Desired { services, inline, direct_routes, .. }: &mut Desired, local: PeerId) {
+/// Keeps those routes from making a tunnel. A service that has no others needs none of a gateway's rules.
+pub(super) fn withdraw_routes(Desired { services, inline, .. }: &mut Desired, local: PeerId) {
     for service in services {
         let Some(other) = inline_peer_of(inline, local, &service.body) else { continue };
         let is_outgoing = service.body.source_peer_id == local;
         service.body.routes.retain(|route| !leads_to_server(inline, other, is_outgoing, route));
         inline.services.extend(service.body.routes.is_empty().then_some(service.id));
-
-        for route in service.body.routes.iter().filter(|_| is_outgoing) {
-            let cause = Cause::InlineServer(route.dest_cidr.map_or(0, |dest| dest.prefix_len()));
-            let selector =
-                |dest| Selector { source: route.source_cidr, ports: route.ports.clone(), ..Selector::to(dest) };
-            direct_routes.extend(covered(inline, other, true, route).into_iter().map(|dest| (selector(dest), cause)));
-        }
     }
 }
 
@@ -93,9 +83,6 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired) {
 
     let is_active = |service: &ServiceId| is_allowed && forwarding.services.contains_key(service);
     table.peers.retain(|_, peer| is_active(&peer.outgoing) && is_active(&peer.incoming));
-    for peer in table.peers.values_mut() {
-        peer.routes.retain(|route| route.is_direct || is_active(&route.service));
-    }
     forwarding.inline = table;
 }
 

@@ -171,7 +171,31 @@ pub(super) fn append_with_options(
         service.options.set_route(*id, request.class);
         service.options.set_kind(*id, request.kind(target.as_ref()));
     }
-    check_options(service).map(|()| ids)
+    check_options(service)?;
+    check_inline_servers(tx, service, &ids)?;
+    Ok(ids)
+}
+
+/// Refuses a new route that would take an inline server's traffic into a tunnel at whose end nothing is delivered.
+fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, new: &[RouteId]) -> Result<(), Refused> {
+    let inline = tx.inline_table(service.body.source_peer_id, &[])?;
+    let yields =
+        |route: &Route| [RouteKind::Direct, RouteKind::Default].iter().any(|kind| service.options.is(route.id, *kind));
+
+    for route in service.body.routes.iter().filter(|route| new.contains(&route.id) && !yields(route)) {
+        let Some(address) = arctic_reconcile::tunnelled_server(&inline, &service.body, route) else { continue };
+        let mut alone = service.service.clone();
+        alone.body.routes = vec![route.clone()];
+        alone.body.fallback_peer_ids.clear();
+        let Some(refusal) = arctic_node::consent_warnings(tx, &alone)?.pop() else { continue };
+
+        let text = format!(
+            "this route would cut off the inline server at {address}, because it covers more than that address"
+        );
+        let hint = format!("for the server itself, name {}. As for its network, {refusal}", IpNet::from(address));
+        return Err(Refused::new(arctic_core::model::Code::Conflict, text).with_hint(hint));
+    }
+    Ok(())
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than

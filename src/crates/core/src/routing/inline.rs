@@ -66,12 +66,6 @@ pub struct InlineRoute {
 }
 
 impl InlineTable {
-    /// Returns whether this host or one of its peers offers an address inline.
-    pub fn is_offered(&self, address: IpAddr) -> bool {
-        self.own.as_ref().is_some_and(|own| own.with_offered(address).is_some())
-            || self.peers.values().any(|peer| peer.addresses.contains(&address))
-    }
-
     /// Returns whether either server wants the traffic with a peer carried even where that gains no speed.
     pub fn carries_near(&self, peer: PeerId) -> bool {
         self.own.as_ref().is_some_and(|own| own.carries_near)

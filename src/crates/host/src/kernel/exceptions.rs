@@ -86,8 +86,6 @@ pub struct Arriving<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     DirectRoute(ServiceId, RouteId),
-    /// The address of an inline server, within a route to it whose destination has this prefix length.
-    InlineServer(u8),
     HostRoute,
     /// The host's policy rule with this priority.
     HostRule(u32),
@@ -101,7 +99,6 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DirectRoute(service, route) => write!(f, "route {route} of service {service} is direct"),
-            Self::InlineServer(_) => f.write_str("the destination is an inline server"),
             Self::HostRoute => f.write_str("this host has a more specific route"),
             Self::HostRule(priority) => write!(f, "policy rule {priority} of this host comes first"),
             Self::NameServer => f.write_str("the destination is a name server of this host"),
@@ -125,7 +122,6 @@ impl Scope {
     fn of((selector, cause): &(Selector, Cause)) -> Self {
         match cause {
             Cause::DirectRoute(..) => Self::UpTo(selector.dest.map_or(0, |net| net.prefix_len())),
-            Cause::InlineServer(length) => Self::UpTo(*length),
             Cause::TargetDown => Self::Failed,
             _ => Self::Defaults,
         }

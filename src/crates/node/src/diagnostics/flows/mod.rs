@@ -20,8 +20,8 @@ use arctic_api_types::{
 };
 use arctic_core::{
     model::{
-        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, OrderBy, PeerId, Refused, ServiceBody, ServiceId,
-        is_inline_service,
+        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, OrderBy, PeerId, Refused, Route, ServiceBody,
+        ServiceId, is_inline_service,
     },
     wire::{ip::TCP, stream::StreamRefusal},
 };
@@ -125,8 +125,10 @@ pub async fn list(
     })?;
     let inline = node.store().read(|v| v.inline_table(own_id, &[]))?;
     let is_inline = |service: &ServiceBody, flow: &Flow| {
+        let is_tunnel_route = |route: &&Route| !arctic_reconcile::is_between_servers(&inline, own_id, service, route);
+        let covers = |route: &Route| route.dest_cidr.is_none_or(|dest| dest.contains(&flow.ends.destination.ip()));
         let is_between_servers = arctic_reconcile::inline_peer_of(&inline, own_id, service).is_some();
-        is_inline_service(service) || (is_between_servers && inline.is_offered(flow.ends.destination.ip()))
+        is_inline_service(service) || (is_between_servers && !service.routes.iter().filter(is_tunnel_route).any(covers))
     };
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
     let policies = listed().any(is_denied).then(|| Policies::read(node)).transpose()?;
