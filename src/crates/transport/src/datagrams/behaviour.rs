@@ -201,8 +201,7 @@ impl Behaviour {
             _ if has_data && sending.is_tcp => Kind::Download,
             State::Elastic if has_data && is_mixed => Kind::Mixed,
             State::Elastic if has_data => Kind::Download,
-            // A download may be joining the call, and a loss in its first flight would end its slow start.
-            State::New if has_data && self.size >= FULL_PACKET_BYTES as usize => Kind::New,
+            State::New if has_data && self.may_begin_download() => Kind::New,
             _ if self.is_call(now) => Kind::Call,
             State::New if has_data => Kind::New,
             _ if has_data || self.cadence.is_bulk() => Kind::Stream,
@@ -287,6 +286,11 @@ impl Behaviour {
     pub(crate) fn worth(&self, now: Mono) -> impl Ord + use<> {
         let Cadence { period, steady_periods, .. } = self.cadence;
         (period + 1 >= period_of(now), steady_periods > 0 || self.is_elastic(now), self.cadence.packets(), period)
+    }
+
+    /// Returns whether full packets are in their first three rounds. Even beside a call, a loss there would end a slow start.
+    fn may_begin_download(&self) -> bool {
+        self.size >= FULL_PACKET_BYTES as usize && self.rates[2] == 0.0
     }
 
     fn is_elastic(&self, now: Mono) -> bool {

@@ -301,7 +301,7 @@ impl Protector {
         let is_early =
             is_light || matches!(content, Content::Mixed) || (2.0 * credit > CREDIT_MAX.as_secs_f64() && !path.is_full);
         // A mixed flow has no retransmission, so the receiver's wait must span the two parity packets that a double loss needs.
-        let early_wait = BRIEF_WAIT / if matches!(content, Content::Mixed) { 3 } else { 2 };
+        let early_wait = BRIEF_WAIT / if matches!(content, Content::Mixed) && has_room { 3 } else { 2 };
         encoder.due = if wants_parity || encoder.owed >= encoder.parity_bytes() {
             Some(now)
         } else {
