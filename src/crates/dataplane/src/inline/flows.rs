@@ -72,6 +72,7 @@ struct Listed {
     idle_seconds: u32,
     /// Whether a TCP connection has had nothing but its SYN.
     is_opening: bool,
+    is_answered: bool,
     /// Whether the remote and the local end of a TCP connection have finished.
     has_finished: [bool; 2],
     way: Option<TcpWay>,
@@ -134,6 +135,7 @@ impl Sighting<'_> {
             has_local_client,
             idle_seconds: 0,
             is_opening: self.seen.flags & (SYN | ACK) == SYN,
+            is_answered: false,
             has_finished: [false; 2],
             way: None,
         }
@@ -172,6 +174,7 @@ impl Flows {
 
         let to_target = is_leaving == flow.has_local_client;
         flow.idle_seconds = 0;
+        flow.is_answered |= !to_target;
         // A listed connection counts in its service by itself.
         flow.listed.count(to_target, bytes);
         if key.protocol != TCP {
@@ -193,9 +196,9 @@ impl Flows {
         self.0.get(key).map(|flow| Placed { service: flow.service, to_target: flow.has_local_client })
     }
 
-    /// Returns this host's TCP connections that have had nothing but their SYN.
+    /// Returns the flows that this host has begun, and that have had no response.
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = Flow> {
-        self.0.iter().filter(|(_, flow)| flow.is_opening && flow.has_local_client).map(|(key, _)| *key)
+        self.0.iter().filter(|(_, flow)| flow.has_local_client && !flow.is_answered).map(|(key, _)| *key)
     }
 
     pub(crate) fn end_blocked(&mut self, key: &Flow) {

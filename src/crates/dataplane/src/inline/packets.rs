@@ -447,7 +447,7 @@ impl Running {
         }
     }
 
-    /// Lists the connections as refused whose SYN the wire has not passed.
+    /// Lists a flow as refused if the wire has not passed its probes.
     fn end_blocked_flows(&self) {
         let unanswered = Vec::from_iter(lock(&self.packets).flows.unanswered());
         for key in unanswered {

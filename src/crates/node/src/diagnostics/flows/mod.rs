@@ -130,6 +130,12 @@ pub async fn list(
         let is_between_servers = arctic_reconcile::inline_peer_of(&inline, own_id, service).is_some();
         is_inline_service(service) || (is_between_servers && !service.routes.iter().filter(is_tunnel_route).any(covers))
     };
+    // This is all that is known about a flow whose service has been deleted.
+    let leads_to_server = |flow: &Flow| {
+        let dest = flow.ends.destination.ip();
+        inline.own.as_ref().is_some_and(|own| own.with_offered(dest).is_some())
+            || inline.peers.get(&flow.ends.target).is_some_and(|peer| peer.addresses.contains(&dest))
+    };
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
     let policies = listed().any(is_denied).then(|| Policies::read(node)).transpose()?;
     let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
@@ -142,10 +148,9 @@ pub async fn list(
     let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
     let show = |(id, mut flow): (String, Flow)| {
-        let way = services
-            .get(&flow.ends.service)
-            .filter(|service| is_inline(service, &flow))
-            .and_then(|_| take_way(&mut flow));
+        let service = services.get(&flow.ends.service);
+        let has_way = service.map_or_else(|| leads_to_server(&flow), |service| is_inline(service, &flow));
+        let way = if has_way { take_way(&mut flow) } else { None };
         let judged = verdicts.get(&(flow.number, flow.ends.client));
         let hub = judged.and_then(|judged| suggestions.as_ref()?.hub_for(&flow.ends, &judged.hub_ways));
         let explained = judged.map(|judged| {
@@ -215,6 +220,7 @@ pub async fn list(
 fn take_way(flow: &mut Flow) -> Option<String> {
     match flow.ends.carrier {
         _ if flow.ends.protocol != TCP => flow.ends.carrier.eq(&FlowCarrier::Tunnel).then(|| "packets".to_owned()),
+        FlowCarrier::Tunnel if flow.state == FlowState::Refused => Some("packets".to_owned()),
         FlowCarrier::Tunnel => Some(format!("packets, because {}", flow.reason.take()?)),
         FlowCarrier::Tcp | FlowCarrier::Kcp => Some("proxy, because it has sent in bulk and got early ACKs".to_owned()),
     }
