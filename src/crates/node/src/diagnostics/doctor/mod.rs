@@ -191,7 +191,7 @@ impl Doctor {
         Ok(found)
     }
 
-    /// Between inline servers, a service with only direct routes does its job.
+    /// Between inline servers, a service with only direct routes does its job. One whose target has left needs no further route.
     fn route_checks(&self, ours: &[&Service]) -> Result<Vec<Check>, arctic_store::StoreError> {
         let Some(own) = ours.first().map(|service| service.body.source_peer_id) else { return Ok(vec![]) };
         let (stored, inline, members) = self.store.read::<_, arctic_store::StoreError>(|v| {
@@ -200,25 +200,11 @@ impl Doctor {
 
         let has_routes = |service: &Service| stored.iter().any(|s| s.id == service.id && !s.body.routes.is_empty());
         let is_inline = |service: &Service| arctic_reconcile::inline_peer_of(&inline, own, &service.body).is_some();
-        let is_only_direct =
-            |service: &Service| service.body.routes.is_empty() && has_routes(service) && is_inline(service);
-        let has_target =
-            |service: &Service| members.iter().any(|member| service.body.targets().any(|id| id == member.peer_id));
-        let is_left_over =
-            |service: &&Service| service.body.routes.is_empty() && !service.body.automatic && !has_target(service);
-        let (left_over, others): (Vec<_>, Vec<_>) =
-            ours.iter().copied().filter(|service| !is_only_direct(service)).partition(is_left_over);
-
-        let mut found = route_checks(&others, &stored);
-        found.extend(left_over.into_iter().map(|Service { body, .. }| {
-            let cause = format!("service {} has no use, because its target peer has left the cluster", body.name);
-            Check::from(Finding::new(
-                "service.routes",
-                cause,
-                format!("arctic services delete {}", shell_word(&body.name)),
-            ))
-        }));
-        Ok(found)
+        let has_target = |service: &Service| members.iter().any(|member| member.peer_id == service.body.target_peer_id);
+        let is_only_direct = |service: &Service| {
+            service.body.routes.is_empty() && has_routes(service) && (is_inline(service) || !has_target(service))
+        };
+        Ok(route_checks(&Vec::from_iter(ours.iter().copied().filter(|service| !is_only_direct(service))), &stored))
     }
 
     /// Returns the problems with this agent's membership and with its peers, such as an unreachable peer or a duplicate
