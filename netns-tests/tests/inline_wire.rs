@@ -54,7 +54,10 @@ fn a_port_that_the_provider_closes_stays_closed_and_one_that_it_opens_is_carried
         assert!(sources(&london, address).iter().all(Result::is_err), "{address} is reached");
     }
     wait_for_output(&way, "london", &["status"], "because its probe has not reached tokyo");
-    wait_for_output(&way, "london", &["flows", "--state", "refused", "-o", "wide"], "a firewall between the servers");
+    for protocol in ["tcp", "udp"] {
+        let refused = ["flows", "--state", "refused", "-o", "wide"];
+        wait_for_output(&way, "london", &refused, &format!("probably blocks it {protocol}"));
+    }
 
     nft(way.internet(), "delete table inet group");
     block(&way, &format!("th dport {PORT}"));
@@ -204,31 +207,42 @@ fn a_route_between_inline_servers_makes_no_tunnel_and_a_direct_one_leaves_its_po
 
 // accepts: 127-5
 #[test]
-fn a_wider_route_that_would_cut_off_the_inline_server_is_refused() {
+fn a_route_that_would_cut_off_the_inline_server_is_refused() {
     require!(PRODUCT);
     let way = inline_pair();
-    let add = |network| way.shell("london").run(&["routes", "add", network, "--via", "tokyo", "--class", "background"]);
+    let [london, tokyo] = NAMES.map(|name| way.shell(name));
+    let add = |network| ["routes", "add", network, "--via", "tokyo", "--class", "background"];
+    let assert_refused = |command: &[&str], server| {
+        let said = Vec::from_iter(london.run(command).unwrap().stderr.split_whitespace()).join(" ");
+        assert!(said.contains(&format!("name only {server}")), "{command:?}: {said}");
+    };
 
-    for (network, server) in [("203.0.113.0/24", "203.0.113.20/32"), ("2001:db8:2::/64", "2001:db8:2::20/128")] {
-        let said = add(network).unwrap().stderr;
-        assert!(said.contains("would cut off") && said.contains(server), "{said}");
-    }
-    let services = way.shell("london").run(&["routes", "list"]).unwrap().stdout;
-    assert!(!services.contains("/24") && !services.contains("/64"), "{services}");
+    assert_refused(&add("203.0.113.0/24"), "203.0.113.20/32");
+    assert_refused(&add("0.0.0.0/0"), "203.0.113.20/32");
+    assert_refused(&add("2001:db8:2::/64"), "2001:db8:2::20/128");
+    london.ok(&add("203.0.113.20/32")).unwrap();
+    let widen = ["routes", "update", "--service", "london-to-tokyo", "--route", "1", "--dest-cidr", "203.0.113.0/24"];
+    assert_refused(&widen, "203.0.113.20/32");
 
-    way.shell("tokyo").ok(&["policy", "allow", "--to", "203.0.113.0/24"]).unwrap();
-    eventually("the route is accepted", DEADLINE, || !add("203.0.113.0/24").unwrap().stderr.contains("Error"));
+    tokyo.ok(&["policy", "allow", "--to", "203.0.113.77/32"]).unwrap();
+    london.ok(&["cluster", "sync"]).unwrap();
+    assert_refused(&widen, "203.0.113.20/32");
+
+    tokyo.ok(&["policy", "allow", "--to", "203.0.113.0/24"]).unwrap();
+    eventually("the route is accepted", DEADLINE, || london.ok(&widen).is_ok());
 }
 
 // accepts: 128-2
 #[test]
-fn doctor_says_how_to_delete_the_service_of_a_direct_route_whose_peer_has_left() {
+fn doctor_only_advises_to_delete_the_service_of_a_direct_route_whose_peer_has_left() {
     require!(PRODUCT);
     let way = inline_pair();
     way.shell("london").ok(&["routes", "add", &format!("{}/32", IPV4[1]), "--via", "tokyo", "--direct"]).unwrap();
 
     way.shell("tokyo").ok(&["remove-self", "--yes"]).unwrap();
     wait_for_output(&way, "london", &["doctor"], "arctic services delete");
+    let said = way.shell("london").run(&["doctor"]).unwrap().stdout;
+    assert!(!said.contains("routes add"), "{said}");
 }
 
 // accepts: 127-6

@@ -13,16 +13,9 @@ use std::net::IpAddr;
 /// Returns the inline peer at the other end of a service that the operator has made. One that fails closed needs its tunnel.
 pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
     let other = if body.source_peer_id == local { body.target_peer_id } else { body.source_peer_id };
-    let is_plain = !body.automatic && !body.fail_closed && !body.requires_interface;
-    let is_end = [body.source_peer_id, body.target_peer_id].contains(&local);
-    (is_plain && is_end && table.peers.contains_key(&other)).then_some(other)
-}
-
-/// Returns an inline address of the target that a route of this host would put into its tunnel, because it is wider than that address.
-pub fn tunnelled_server(table: &InlineTable, body: &ServiceBody, route: &Route) -> Option<IpAddr> {
-    let target = inline_peer_of(table, body.source_peer_id, body)?;
-    let dest = route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()))?;
-    table.peers[&target].addresses.iter().copied().find(|address| dest.contains(address) && !is_single_address(dest))
+    let is_plain =
+        !body.automatic && !body.fail_closed && !body.requires_interface && body.fallback_peer_ids.is_empty();
+    (is_plain && body.has_end(local) && table.peers.contains_key(&other)).then_some(other)
 }
 
 /// Returns whether a route of such a service leads to an address that its target offers inline.
@@ -37,6 +30,16 @@ fn leads_to_server(table: &InlineTable, other: PeerId, is_outgoing: bool, route:
 pub fn is_between_servers(table: &InlineTable, local: PeerId, body: &ServiceBody, route: &Route) -> bool {
     let is_outgoing = body.source_peer_id == local;
     inline_peer_of(table, local, body).is_some_and(|other| leads_to_server(table, other, is_outgoing, route))
+}
+
+/// Returns the inline addresses of its target that a route of this host would put into a tunnel.
+pub fn tunnelled_servers(table: &InlineTable, body: &ServiceBody, route: &Route) -> Vec<IpAddr> {
+    let is_tunnel = !body.requires_interface && !is_between_servers(table, body.source_peer_id, body, route);
+    let target = table.peers.get(&body.target_peer_id).filter(|_| is_tunnel);
+    let dest = route.dest_cidr.or(route.source_cidr.map(|source| Family::of(source.addr()).everything()));
+
+    let addresses = target.into_iter().flat_map(|target| target.addresses.iter().copied());
+    addresses.filter(|address| dest.is_some_and(|dest| dest.contains(address))).collect()
 }
 
 /// Gives each inline peer the routes between it and this host.

@@ -69,7 +69,7 @@ pub use firewall::install_guards;
 pub use firewall::{install_tables, shrunk};
 pub(crate) use held::id as held_service_id;
 pub use held::stored_ruleset;
-pub use inline::{inline_peer_of, is_between_servers, tunnelled_server};
+pub use inline::{inline_peer_of, is_between_servers, tunnelled_servers};
 pub use network::remove_interfaces;
 #[cfg(test)]
 pub(crate) use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces};

@@ -176,23 +176,32 @@ pub(super) fn append_with_options(
     Ok(ids)
 }
 
-/// Refuses a new route that would take an inline server's traffic into a tunnel at whose end nothing is delivered.
-fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, new: &[RouteId]) -> Result<(), Refused> {
+/// Refuses a new or changed route that would make a tunnel to an inline server, at whose end nothing is delivered.
+fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, ids: &[RouteId]) -> Result<(), Refused> {
     let inline = tx.inline_table(service.body.source_peer_id, &[])?;
-    let yields =
-        |route: &Route| [RouteKind::Direct, RouteKind::Default].iter().any(|kind| service.options.is(route.id, *kind));
+    let is = |route: &Route, kind| service.options.is(route.id, kind);
 
-    for route in service.body.routes.iter().filter(|route| new.contains(&route.id) && !yields(route)) {
-        let Some(address) = arctic_reconcile::tunnelled_server(&inline, &service.body, route) else { continue };
+    for route in service.body.routes.iter().filter(|route| ids.contains(&route.id) && !is(route, RouteKind::Direct)) {
+        let addresses = arctic_reconcile::tunnelled_servers(&inline, &service.body, route);
+        let Some(&first) = addresses.first() else { continue };
+
+        // A target may deliver to a part of the network, and still not to itself. A route that yields spares its endpoints.
+        let taken = addresses.iter().filter(|_| !is(route, RouteKind::Default));
+        let to_addresses = taken.map(|address| Route { dest_cidr: Some((*address).into()), ..route.clone() });
         let mut alone = service.service.clone();
-        alone.body.routes = vec![route.clone()];
+        alone.body.routes = std::iter::once(route.clone()).chain(to_addresses).collect();
         alone.body.fallback_peer_ids.clear();
-        let Some(refusal) = arctic_node::consent_warnings(tx, &alone)?.pop() else { continue };
+        if arctic_node::consent_warnings(tx, &alone)?.is_empty() {
+            continue;
+        }
 
         let text = format!(
-            "this route would cut off the inline server at {address}, because it covers more than that address"
+            "this route would make a tunnel to an inline server, which has not agreed to deliver its traffic; to choose for \
+             the server itself, name only {}, and no fallback peer",
+            IpNet::from(first)
         );
-        let hint = format!("for the server itself, name {}. As for its network, {refusal}", IpNet::from(address));
+        let hint = "a tunnel hides the clients' addresses and bypasses the provider's firewall. If you need one, first run \
+                    `arctic policy allow --to NETWORK` on that server";
         return Err(Refused::new(arctic_core::model::Code::Conflict, text).with_hint(hint));
     }
     Ok(())
@@ -297,7 +306,11 @@ pub(crate) async fn update(r: Request) -> ApiResult {
             service.options.set_kind(id, request.kind(target.as_ref()));
             check_options(&service)?;
         }
+        let takes_other_traffic = is_turned || !request.is_of(&service.body.routes[at]);
         let is_changed = change(&mut service.body, at, &request, version, now)?;
+        if takes_other_traffic {
+            check_inline_servers(tx, &service, &[id])?;
+        }
         if service.options.set_route(id, request.class) || is_turned {
             service.body.routes[at].version = version;
             service.body.updated_at = now;
