@@ -16,7 +16,7 @@
 //! | `tcp` | The transport with one TLS connection for each stream (dataplane.md §2). | `Pools` |
 //! | `shaper` | Enforces bandwidth limits on streams and packets (dataplane.md §9). | `Shaper` |
 //! | `stats` | Counts forwarded traffic and refusals. | [`Counters`] |
-//! | `stream`, `call` | The byte stream that both transports implement. | `Carrier`, [`Called`] |
+//! | `stream`, `call` | The byte stream that both transports implement. | `Carrier`, `Called` |
 //! | `lifecycle` | Publishes the engine's phase and tracks its tasks. | `Phase`, `Lifecycle` |
 //! | `addresses`, `buffers`, `host`, `permits`, `snapshots`, `timing` | Small tools that several parts share. | |
 //! | `platform` | Gives the sessions and the tunnel the sockets and the device of Linux, or those of the simulator. | `Platform` |

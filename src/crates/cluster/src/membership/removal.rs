@@ -105,7 +105,7 @@ pub fn remove_peer<L: Ledger>(
 ///
 /// No records are dropped if the peer was removed or left, or if this agent was removed, because the rules for removals
 /// apply instead. The gossip state machine follows the same rule
-/// ([`Gossip::handle_trust`](crate::gossip::Gossip::handle_trust)).
+/// (`Gossip::handle_trust`).
 pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> Result<bool, L::Error> {
     let Some(row) = ledger.peer(peer)?.filter(|row| row.trusted) else { return Ok(false) };
     ledger.put_peer(&PeerRow { trusted: false, ..row })?;

@@ -16,7 +16,7 @@ pub struct Account {
     pub peer: Option<PeerId>,
     pub client: Option<IpAddr>,
     pub destination: Option<IpAddr>,
-    /// The server's port. [`Stored`] keeps it.
+    /// The server's port. `Stored` keeps it.
     #[serde(skip)]
     pub port: Option<Port>,
     /// What the bytes were for, unless they are the traffic of a service.

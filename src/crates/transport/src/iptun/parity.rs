@@ -24,7 +24,7 @@ const HEADER_BYTES: usize = 9;
 /// How far back a parity message reaches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Span {
-    /// It covers some of the latest [`COVERAGE`] numbers, so a packet is recovered soon or never.
+    /// It covers some of the latest `COVERAGE` numbers, so a packet is recovered soon or never.
     #[default]
     Short,
     /// It covers up to 128 consecutive numbers. That recovers far more packets with the same parity, though some of them later.
