@@ -316,8 +316,10 @@ impl Running {
     }
 
     pub(super) fn handle_capture_probe(&self, peer: PeerId, address: IpAddr) {
-        if let Some(known) = lock(&self.control).peers.get_mut(&peer) {
-            known.neighbour.handle_capture_probe(self.sessions().now(), address);
+        if let Some(known) = lock(&self.control).peers.get_mut(&peer)
+            && known.neighbour.handle_capture_probe(self.sessions().now(), address)
+        {
+            self.news.notify_one();
         }
     }
 }

@@ -192,10 +192,12 @@ impl Neighbour {
         due.into_iter().map(register).collect()
     }
 
-    pub fn handle_capture_probe(&mut self, now: Mono, address: IpAddr) {
-        if let Some(proof) = self.proofs.get_mut(&address) {
-            proof.handle_capture_probe(now);
-        }
+    /// Returns whether the probe changes what is taken.
+    pub fn handle_capture_probe(&mut self, now: Mono, address: IpAddr) -> bool {
+        let Some(proof) = self.proofs.get_mut(&address) else { return false };
+        let before = proof.obstacle(now);
+        proof.handle_capture_probe(now);
+        proof.obstacle(now) != before
     }
 
     /// Handles the response to a challenge. `is_direct` says whether the session uses UDP on an inline interface. Returns

@@ -70,9 +70,13 @@ impl Series {
         let Some(sent_at) = self.sent_at else { return true };
         match self.is_good(now) || is_starting {
             true if sent_at + TICK / 2 < self.next_at => soon >= self.next_at,
-            true => soon >= sent_at + TICK && (is_starting || soon >= self.next_at + OVERDUE_AFTER),
+            true => self.has_waited_a_tick(now) && (is_starting || soon >= self.next_at + OVERDUE_AFTER),
             false => soon >= sent_at + SLOW_INTERVAL,
         }
+    }
+
+    fn has_waited_a_tick(&self, now: Mono) -> bool {
+        self.sent_at.is_none_or(|sent_at| now >= sent_at + TICK / 2)
     }
 
     fn renew(&mut self, now: Mono, lasts: Duration, interval: Duration) {
@@ -159,7 +163,9 @@ impl Proof {
         }
 
         let is_starting = self.is_starting(now);
-        if self.small.is_due(now, is_starting) && self.small.sent_at != Some(now) {
+        // The first capture probe leaves before the kernel has the address, so the next one must not wait for a renewal.
+        let lacks_capture = is_starting && now >= self.captured_until && self.small.has_waited_a_tick(now);
+        if (lacks_capture || self.small.is_due(now, is_starting)) && self.small.sent_at != Some(now) {
             self.small.sent_at = Some(now);
             return Some(Size::Small);
         }

@@ -93,6 +93,14 @@ fn a_silent_peer_is_left_to_the_wire_within_four_seconds_and_returns_after_the_h
     assert_eq!(trial.run(5 * SECOND, Line::Sound), None);
 }
 
+// accepts: 128-6
+#[test]
+fn an_address_whose_first_capture_probe_came_too_early_is_taken_at_the_next_tick() {
+    let mut trial = Trial::new();
+    assert_eq!(trial.run(TICK, Line::Uncaptured), Some(OnWire::Starting));
+    assert_eq!(trial.run(TICK, Line::Sound), None);
+}
+
 #[test]
 fn heavy_loss_is_no_failure() {
     let mut trial = Trial::new();
