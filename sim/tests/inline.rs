@@ -98,6 +98,33 @@ fn both_directions_take_the_wire_within_five_seconds_and_return_after_a_hold_dow
     });
 }
 
+// accepts: 127-5
+#[test]
+fn a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused() {
+    twin_run("a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused", SEEDS, |seed| {
+        let mut cluster = form(seed);
+        let server = format!("{}/32", cluster.host("n2").address());
+        cluster.act(|op| async move {
+            for host in ["n2", "n3"] {
+                op.put(host, "/v1/site", json!({"managed": false})).await.expect(200);
+            }
+        });
+        cluster.run_for(5 * SECOND);
+
+        cluster.act(|op| async move {
+            let peers = op.get("n1", "/v1/peers").await.expect(200);
+            let id = |name| &peers["peers"].as_array().unwrap().iter().find(|peer| peer["name"] == name).unwrap()["id"];
+            let service = op.post("n1", "/v1/services", json!({"target_peer_id": id("n2")})).await.expect(201);
+            let path = format!("/v1/services/{}", service["id"].as_str().unwrap());
+            op.post("n1", &format!("{path}/routes"), json!({"routes": [{"dest_cidr": server}]})).await.expect(201);
+
+            let refusal = op.put("n1", &path, json!({"fallback_peer_ids": [id("n3")]})).await.expect(409);
+            assert!(refusal.to_string().contains("no fallback peer"), "{refusal}");
+        });
+        assert_eq!(fates(&mut cluster), [Fate::Carried; 2]);
+    });
+}
+
 // accepts: 116-4
 #[test]
 fn a_member_cannot_claim_the_address_of_another_machine() {

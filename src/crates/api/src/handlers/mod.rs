@@ -17,6 +17,7 @@ pub(super) mod health;
 mod host_offers;
 pub(super) mod hosts;
 mod inline;
+mod inline_tunnels;
 pub(super) mod invitations;
 pub(super) mod license;
 pub(super) mod lock;

@@ -2,6 +2,7 @@
 
 use super::{
     bypass::bypass_warnings,
+    inline_tunnels::check_inline_servers,
     services::{
         check_options, check_version, effect_notice, find, finish, if_match, in_order, show_route, to_source,
         with_notices,
@@ -174,37 +175,6 @@ pub(super) fn append_with_options(
     check_options(service)?;
     check_inline_servers(tx, service, &ids)?;
     Ok(ids)
-}
-
-/// Refuses a new or changed route that would make a tunnel to an inline server, at whose end nothing is delivered.
-fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, ids: &[RouteId]) -> Result<(), Refused> {
-    let inline = tx.inline_table(service.body.source_peer_id, &[])?;
-    let is = |route: &Route, kind| service.options.is(route.id, kind);
-
-    for route in service.body.routes.iter().filter(|route| ids.contains(&route.id) && !is(route, RouteKind::Direct)) {
-        let addresses = arctic_reconcile::tunnelled_servers(&inline, &service.body, route);
-        let Some(&first) = addresses.first() else { continue };
-
-        // A target may deliver to a part of the network, and still not to itself. A route that yields spares its endpoints.
-        let taken = addresses.iter().filter(|_| !is(route, RouteKind::Default));
-        let to_addresses = taken.map(|address| Route { dest_cidr: Some((*address).into()), ..route.clone() });
-        let mut alone = service.service.clone();
-        alone.body.routes = std::iter::once(route.clone()).chain(to_addresses).collect();
-        alone.body.fallback_peer_ids.clear();
-        if arctic_node::consent_warnings(tx, &alone)?.is_empty() {
-            continue;
-        }
-
-        let text = format!(
-            "this route would make a tunnel to an inline server, which has not agreed to deliver its traffic; to choose for \
-             the server itself, name only {}, and no fallback peer",
-            IpNet::from(first)
-        );
-        let hint = "a tunnel hides the clients' addresses and bypasses the provider's firewall. If you need one, first run \
-                    `arctic policy allow --to NETWORK` on that server";
-        return Err(Refused::new(arctic_core::model::Code::Conflict, text).with_hint(hint));
-    }
-    Ok(())
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than

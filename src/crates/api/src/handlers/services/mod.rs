@@ -161,6 +161,7 @@ pub(crate) async fn update(r: Request) -> ApiResult {
         if new.body.fallback_peer_ids != current.body.fallback_peer_ids {
             check_targets(tx, &new.body)?;
         }
+        super::inline_tunnels::check_new_tunnels(tx, &current.body, &new)?;
         if new.body.name != current.body.name {
             check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &new.body.name)?;
         }
