@@ -89,10 +89,14 @@ impl InlineRoute {
 impl InlinePeer {
     /// Returns whether a direct route leaves a flow on the wire. The flow has the offered addresses.
     pub fn is_direct(&self, flow: Flow) -> bool {
-        self.routes.iter().find(|route| route.matches(flow)).is_some_and(|route| route.is_direct)
+        self.direct_route(flow).is_some()
     }
 
-    /// Returns whether that holds for all flows between two offered addresses.
+    pub fn direct_route(&self, flow: Flow) -> Option<&InlineRoute> {
+        self.routes.iter().find(|route| route.matches(flow)).filter(|route| route.is_direct)
+    }
+
+    /// Returns whether direct routes leave all flows between two offered addresses on the wire.
     pub fn is_all_direct(&self, local: IpAddr, remote: IpAddr) -> bool {
         let mut covering = self.routes.iter().filter(|route| route.covers(local, remote));
         covering.find(|route| !route.is_direct || route.ports.is_any()).is_some_and(|route| route.is_direct)

@@ -106,8 +106,8 @@ impl Sites {
             carries_near: settings.as_ref().is_some_and(|settings| settings.carry_near),
             paused_services: paused.map(|service| (service.id, service.body.name.clone())).collect_map(),
         };
-        let unproven =
-            status.unproven.iter().map(|(peer, (protocol, to))| unproven_flow(&judge.name(*peer), *protocol, *to));
+        let unproven = status.unproven.iter().filter(|(peer, _)| peers.contains_key(peer));
+        let unproven = unproven.map(|(peer, (protocol, to))| unproven_flow(&judge.name(*peer), *protocol, *to));
         let mut report = InlineReport {
             is_inline: settings.is_some(),
             carries_near: judge.carries_near,

@@ -58,8 +58,11 @@ impl Sites {
             if self.is_agent_port(server, packet.protocol, port)? {
                 let reason = format!("port {port} belongs to the agent of {}", report.name(server));
                 traffic.cause = Some(cause(Weight::Intended, reason, "The agents need the wire to reach each other."));
-            } else if known.is_some_and(|known| known.is_direct(flow)) {
+            } else if let Some(route) = known.and_then(|known| known.direct_route(flow)) {
                 traffic.cause = Some(direct_route());
+                // Until the route was made, this traffic was carried like the rest.
+                let changed_at = self.store.read(|v| v.service(route.service))?.map(|service| service.body.updated_at);
+                traffic.since = changed_at.map_or(traffic.since, |at| at.max(traffic.since));
             }
         }
 
