@@ -225,11 +225,40 @@ fn a_route_that_would_cut_off_the_inline_server_is_refused() {
     assert_refused(&widen, "203.0.113.20/32");
 
     tokyo.ok(&["policy", "allow", "--to", "203.0.113.77/32"]).unwrap();
-    london.ok(&["cluster", "sync"]).unwrap();
+    let within_policy = add("203.0.113.77/32");
+    eventually("london knows the policy", DEADLINE, || {
+        let said = london.run(&[&within_policy[..], &["--dry-run"]].concat()).unwrap().stderr;
+        !said.contains("agreed") && !said.contains("Error")
+    });
     assert_refused(&widen, "203.0.113.20/32");
 
     tokyo.ok(&["policy", "allow", "--to", "203.0.113.0/24"]).unwrap();
     eventually("the route is accepted", DEADLINE, || london.ok(&widen).is_ok());
+}
+
+// accepts: 128-1
+#[test]
+fn doctor_names_the_target_whose_failure_degrades_the_status() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let london = way.shell("london");
+    london.ok(&["routes", "add", "192.0.2.0/24", "--via", "tokyo"]).unwrap();
+
+    wait_for_output(&way, "london", &["status"], "degraded");
+    wait_for_output(&way, "london", &["doctor"], "Checks fail on tokyo.");
+}
+
+// accepts: 128-2
+#[test]
+fn deleting_all_services_to_a_peer_leaves_the_automatic_one_without_an_error() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let london = way.shell("london");
+    london.ok(&["routes", "add", &format!("{}/32", IPV4[1]), "--via", "tokyo", "--direct"]).unwrap();
+
+    london.ok(&["services", "delete", "--all", "--target-peer", "tokyo", "--yes"]).unwrap();
+    let left = london.run(&["services", "list"]).unwrap().stdout;
+    assert!(left.contains("auto-london-to-tokyo") && !left.contains(" london-to-tokyo"), "{left}");
 }
 
 // accepts: 128-2

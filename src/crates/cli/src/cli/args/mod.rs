@@ -465,7 +465,7 @@ pub struct ServicesDeleteArgs {
     /// Names, ids or id prefixes of the services
     #[arg(value_name = "SERVICE", required_unless_present = "all", conflicts_with = "all")]
     pub services: Vec<String>,
-    /// Delete every service whose primary target is --target-peer
+    /// Delete every service whose primary target is --target-peer, except automatic ones
     #[arg(long, requires = "target_peer")]
     pub all: bool,
     /// With --all, the target peer whose services are deleted

@@ -40,11 +40,27 @@ pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
         session.print_list(&CHECK, checks.into_iter().map(Received::from).collect(), "")?;
     } else {
         print(&fit(&screen(&checks), session.view.width));
+        if has_agent && failed == 0 {
+            mention_failure_elsewhere(&session).await;
+        }
     }
     match failed {
         0 => Ok(()),
         _ if !has_agent => Err(CliError::new(Exit::Unreachable, "AGENT_UNREACHABLE", "the agent does not respond")),
         _ => Err(CliError::new(Exit::Degraded, "NOT_READY", format!("{failed} of {total} checks failed"))),
+    }
+}
+
+/// Another host's failure can stop this host's traffic, and makes `status` report `degraded`, although no check fails here.
+async fn mention_failure_elsewhere(session: &CliSession) {
+    // A credential that may run the checks need not be allowed to read the other hosts' reports.
+    let Ok(hosts) = hosts::list(session).await else { return };
+    let has_failure = |host: &&Received<Host>| host.problems.iter().any(|problem| problem.severity == "fail");
+    let failing = hosts.iter().filter(|host| !host.is_local).filter(has_failure);
+
+    let names = Vec::from_iter(failing.map(|host| hosts::title(host))).join(", ");
+    if !names.is_empty() {
+        session.log.hint(&format!("Checks fail on {names}. To see them, run: arctic doctor --all"));
     }
 }
 

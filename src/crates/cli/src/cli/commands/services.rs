@@ -267,9 +267,10 @@ async fn to_delete(session: &CliSession, args: &ServicesDeleteArgs) -> Result<Ve
     if let (true, Some(peer)) = (args.all, &args.target_peer) {
         let peer = session.peer_id_for_write("target peer", peer).await?;
         let mut services = session.services().await?;
-        services.retain(|s| s.target_peer_id == peer);
+        // An automatic service follows the offers, and cannot be deleted.
+        services.retain(|s| s.target_peer_id == peer && s.automatic != Some(true));
         if services.is_empty() {
-            session.log.hint("No service has this peer as its first target peer, so there is nothing to delete.");
+            session.log.hint("No service that can be deleted has this peer as its primary target.");
         }
         return Ok(services);
     }
