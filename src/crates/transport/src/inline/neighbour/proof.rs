@@ -75,6 +75,7 @@ impl Series {
         }
     }
 
+    /// Half a tick suffices, because a tick may come early.
     fn has_waited_a_tick(&self, now: Mono) -> bool {
         self.sent_at.is_none_or(|sent_at| now >= sent_at + TICK / 2)
     }
