@@ -60,9 +60,9 @@ impl Sites {
                 traffic.cause = Some(cause(Weight::Intended, reason, "The agents need the wire to reach each other."));
             } else if let Some(route) = known.and_then(|known| known.direct_route(flow)) {
                 traffic.cause = Some(direct_route());
-                // Until the route was made, this traffic was carried like the rest.
+                // Until the route was made, this traffic was carried like the rest. The peer's clock may be ahead.
                 let changed_at = self.store.read(|v| v.service(route.service))?.map(|service| service.body.updated_at);
-                traffic.since = changed_at.map_or(traffic.since, |at| at.max(traffic.since));
+                traffic.since = changed_at.map_or(traffic.since, |at| at.min(self.env.clock.unix()).max(traffic.since));
             }
         }
 
