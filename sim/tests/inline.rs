@@ -125,6 +125,27 @@ fn a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused(
     });
 }
 
+// accepts: 127-5
+#[test]
+fn a_direct_route_stays_in_force_when_its_service_gets_a_fallback_peer() {
+    twin_run("a_direct_route_stays_in_force_when_its_service_gets_a_fallback_peer", SEEDS, |seed| {
+        let mut cluster = form(seed);
+        let route = json!({"dest_cidr": format!("{}/32", cluster.host("n2").address()), "direct": true});
+        cluster.act(|op| async move {
+            let peers = op.get("n1", "/v1/peers").await.expect(200);
+            let id = |name| &peers["peers"].as_array().unwrap().iter().find(|peer| peer["name"] == name).unwrap()["id"];
+            let service = op.post("n1", "/v1/services", json!({"target_peer_id": id("n2")})).await.expect(201);
+            let path = format!("/v1/services/{}", service["id"].as_str().unwrap());
+            op.post("n1", &format!("{path}/routes"), json!({"routes": [route]})).await.expect(201);
+            op.put("n1", &path, json!({"fallback_peer_ids": [id("n3")]})).await.expect(200);
+        });
+        cluster.run_for(5 * SECOND);
+
+        assert_eq!(fate(&mut cluster, ("n1", "n2")), Fate::OnWire);
+        assert_eq!(fate(&mut cluster, ("n1", "n3")), Fate::Carried);
+    });
+}
+
 // accepts: 116-4
 #[test]
 fn a_member_cannot_claim_the_address_of_another_machine() {

@@ -11,11 +11,16 @@ use arctic_host::kernel::Family;
 use std::net::IpAddr;
 
 /// Returns the inline peer at the other end of a service that the operator has made. One that fails closed needs its tunnel.
-pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
+fn other_end(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
     let other = if body.source_peer_id == local { body.target_peer_id } else { body.source_peer_id };
-    let is_plain =
-        !body.automatic && !body.fail_closed && !body.requires_interface && body.fallback_peer_ids.is_empty();
-    (is_plain && body.has_end(local) && table.peers.contains_key(&other)).then_some(other)
+    let is_end = [body.source_peer_id, body.target_peer_id].contains(&local);
+    let is_plain = !body.automatic && !body.fail_closed && !body.requires_interface;
+    (is_plain && is_end && table.peers.contains_key(&other)).then_some(other)
+}
+
+/// Returns that peer unless the service has fallback peers, to which only a tunnel can fail over.
+pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
+    other_end(table, local, body).filter(|_| body.fallback_peer_ids.is_empty())
 }
 
 /// Returns whether a route of such a service leads to an address that its target offers inline.
@@ -46,11 +51,11 @@ pub fn tunnelled_servers(table: &InlineTable, body: &ServiceBody, route: &Route)
 pub(super) fn note_routes(desired: &mut Desired, local: PeerId, options: &OptionsByService) {
     let mut found = vec![];
     for service in desired.services.iter().filter(|service| !desired.pause.covers(service.id)) {
-        let Some(other) = inline_peer_of(&desired.inline, local, &service.body) else { continue };
+        let Some(other) = other_end(&desired.inline, local, &service.body) else { continue };
         let is_outgoing = service.body.source_peer_id == local;
         for route in &service.body.routes {
             let is_direct = options.get(&service.id).is_some_and(|options| options.is(route.id, RouteKind::Direct));
-            if is_direct || leads_to_server(&desired.inline, other, is_outgoing, route) {
+            if is_direct || is_between_servers(&desired.inline, local, &service.body, route) {
                 let (source, dest, ports) = (route.source_cidr, route.dest_cidr, route.ports.clone());
                 let rank = CompiledRoute::new(service, route).rank();
                 found.push((
