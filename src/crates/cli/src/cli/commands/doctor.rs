@@ -40,7 +40,7 @@ pub(crate) async fn run(globals: &Globals) -> Result<(), CliError> {
         session.print_list(&CHECK, checks.into_iter().map(Received::from).collect(), "")?;
     } else {
         print(&fit(&screen(&checks), session.view.width));
-        if has_agent && failed == 0 {
+        if has_agent {
             mention_failure_elsewhere(&session).await;
         }
     }
