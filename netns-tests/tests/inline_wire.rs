@@ -236,6 +236,27 @@ fn a_route_that_would_cut_off_the_inline_server_is_refused() {
     eventually("the route is accepted", DEADLINE, || london.ok(&widen).is_ok());
 }
 
+// accepts: 127-5
+#[test]
+fn a_rule_for_the_internet_is_no_agreement_to_a_tunnel_to_the_server_itself() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let [london, tokyo] = NAMES.map(|name| way.shell(name));
+    let try_route = |network| ["routes", "add", network, "--via", "tokyo", "--dry-run"];
+    london.ok(&["routes", "add", "2001:db8:2::20/128", "--via", "tokyo"]).unwrap();
+
+    // A route for everything yields to the server's endpoint, so it needs no more than this rule.
+    tokyo.ok(&["policy", "allow", "--to", "internet"]).unwrap();
+    eventually("london knows the policy", DEADLINE, || london.ok(&try_route("0.0.0.0/0")).is_ok());
+
+    let around_server = try_route("203.0.113.0/24");
+    let said = Vec::from_iter(london.run(&around_server).unwrap().stderr.split_whitespace()).join(" ");
+    assert!(said.contains("name only 203.0.113.20/32"), "{said}");
+    let command = said.split('`').find_map(|quoted| quoted.strip_prefix("arctic ")).expect(&said);
+    tokyo.ok(&Vec::from_iter(command.split(' '))).unwrap();
+    eventually("the route is accepted", DEADLINE, || london.ok(&around_server).is_ok());
+}
+
 // accepts: 128-1
 #[test]
 fn doctor_names_the_target_whose_failure_degrades_the_status() {

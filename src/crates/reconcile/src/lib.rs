@@ -58,6 +58,7 @@ mod tproxy;
 #[cfg(test)]
 mod tests;
 
+pub use adaptation::yields_to_endpoint;
 pub use bindings::bound_to_tunnel;
 pub use capture::CaptureSetting;
 pub(crate) use desired::RouteSet;

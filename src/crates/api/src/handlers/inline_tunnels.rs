@@ -1,16 +1,12 @@
 //! Refuses the changes that would cut off an inline server with a tunnel (sites.md §4).
 
-use arctic_core::model::{Code, Refused, Route, RouteId, RouteKind, ServiceBody, ServiceRecord};
+use arctic_core::model::{Code, PeerId, Refused, Route, RouteId, RouteKind, ServiceBody, ServiceRecord};
 use arctic_store::Tx;
 use ipnet::IpNet;
+use std::net::IpAddr;
 
 /// Refuses an update of a service that would turn one of its routes into a tunnel which cuts off an inline server.
 pub(super) fn check_new_tunnels(tx: &Tx<'_>, old: &ServiceBody, new: &ServiceRecord) -> Result<(), Refused> {
-    // The transaction refuses a fail-closed route to such a server, whatever the server has agreed to.
-    if new.body.fail_closed {
-        return Ok(());
-    }
-
     let inline = tx.inline_table(old.source_peer_id, &[])?;
     let had_no_tunnel = |route: &&Route| arctic_reconcile::tunnelled_servers(&inline, old, route).is_empty();
     check_inline_servers(tx, new, &Vec::from_iter(old.routes.iter().filter(had_no_tunnel).map(|route| route.id)))
@@ -18,6 +14,11 @@ pub(super) fn check_new_tunnels(tx: &Tx<'_>, old: &ServiceBody, new: &ServiceRec
 
 /// Refuses a new or changed route that would make a tunnel to an inline server, at whose end nothing is delivered.
 pub(super) fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, ids: &[RouteId]) -> Result<(), Refused> {
+    // The transaction refuses a fail-closed route to such a server, whatever the server has agreed to.
+    if service.body.fail_closed {
+        return Ok(());
+    }
+
     let inline = tx.inline_table(service.body.source_peer_id, &[])?;
     let is = |route: &Route, kind| service.options.is(route.id, kind);
 
@@ -25,24 +26,35 @@ pub(super) fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, ids: &[
         let addresses = arctic_reconcile::tunnelled_servers(&inline, &service.body, route);
         let Some(&first) = addresses.first() else { continue };
 
-        // A target may deliver to a part of the network, and still not to itself. A route that yields spares its endpoints.
-        let taken = addresses.iter().filter(|_| !is(route, RouteKind::Default));
+        // A target may deliver to a part of the network, and still not to itself.
+        let spared =
+            if is(route, RouteKind::Default) { spared_endpoints(tx, service.body.target_peer_id)? } else { vec![] };
+        let taken = addresses.iter().filter(|address| !spared.contains(address));
         let to_addresses = taken.map(|address| Route { dest_cidr: Some((*address).into()), ..route.clone() });
         let mut alone = service.service.clone();
         alone.body.routes = std::iter::once(route.clone()).chain(to_addresses).collect();
         alone.body.fallback_peer_ids.clear();
-        if arctic_node::consent_warnings(tx, &alone)?.is_empty() {
-            continue;
-        }
+        let Some(warning) = arctic_node::consent_warnings(tx, &alone)?.pop() else { continue };
 
         let text = format!(
             "this change would make a tunnel to an inline server, which has not agreed to deliver its traffic; to choose for \
              the server itself, name only {}, and no fallback peer",
             IpNet::from(first)
         );
-        let hint = "a tunnel hides the clients' addresses and bypasses the provider's firewall. If you need one, first run \
-                    `arctic policy allow --to NETWORK` on that server";
+        let hint = format!(
+            "a tunnel hides the clients' addresses and bypasses the provider's firewall, so make one only if you need it. \
+             So far, {warning}"
+        );
         return Err(Refused::new(Code::Conflict, text).with_hint(hint));
     }
     Ok(())
+}
+
+/// Returns the addresses of a peer that a route which yields leaves to plain routing.
+fn spared_endpoints(tx: &Tx<'_>, peer: PeerId) -> Result<Vec<IpAddr>, Refused> {
+    let endpoints = tx.peer(peer)?.map(|row| row.all_endpoints()).unwrap_or_default();
+    let spared = endpoints.iter().enumerate().filter_map(|(position, endpoint)| {
+        endpoint.ip().filter(|ip| arctic_reconcile::yields_to_endpoint(peer, position, *ip))
+    });
+    Ok(spared.collect())
 }

@@ -3,7 +3,7 @@
 
 use super::Desired;
 use arctic_core::{
-    model::{Endpoint, Ports},
+    model::{Endpoint, PeerId, Ports},
     routing::{NextHop, is_default_route, is_private, without},
 };
 use arctic_host::kernel::{Cause, HostRoute, HostRouting, HostRule, Kernel, LOOPBACK, Selector};
@@ -75,21 +75,22 @@ pub(super) fn exceptions(routing: &HostRouting, ways_out: &BTreeSet<u32>, desire
     found
 }
 
-/// Returns the addresses in the endpoints of the peers that are not restricted members. A private address is included only from a
-/// peer's first endpoint. In a later one it is assumed to lie within that peer's site, which is reached through Arctic.
+/// Returns whether a route for everything yields to an address in the endpoint at `position` of a peer. A private address counts
+/// only in the first endpoint. In a later one it is assumed to lie within that peer's site, which is reached through Arctic.
+pub fn yields_to_endpoint(peer: PeerId, position: usize, ip: IpAddr) -> bool {
+    !peer.is_restricted() && (position == 0 || !is_private(ip))
+}
+
 fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)> {
-    let endpoints = desired
-        .peers
-        .iter()
-        .filter(|(peer, _)| !peer.is_restricted())
-        .flat_map(|(_, path)| path.endpoints.iter().enumerate());
-    endpoints.flat_map(|(n, endpoint)| {
+    let endpoints =
+        desired.peers.iter().flat_map(|(peer, path)| path.endpoints.iter().enumerate().map(move |at| (*peer, at)));
+    endpoints.flat_map(|(peer, (position, endpoint))| {
         let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
         endpoint
             .ip()
             .into_iter()
             .chain(named)
-            .filter(move |ip| n == 0 || !is_private(*ip))
+            .filter(move |ip| yields_to_endpoint(peer, position, *ip))
             .map(move |ip| (ip, endpoint))
     })
 }

@@ -3,6 +3,7 @@
 mod host_first;
 
 pub(super) use host_first::read_ways_out;
+pub use host_first::yields_to_endpoint;
 
 use super::{
     Desired, RouteSet,

@@ -82,10 +82,8 @@ impl Policy {
             // fragment, whose port is checked.
             let counts =
                 || if rule.allows { allowed.is_err() && rule.ports.may_match(to) } else { rule.ports.matches(to) };
-            // `allow to internet` does not match traffic for this host itself, even if the host's address is public.
-            let is_internet =
-                |net| sender.targets_host && rule.allows && rule.has_internet() && internet().contains(net);
-            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip) && !is_internet(net));
+            let counts_net = |net| !sender.targets_host || rule.applies_to_host(net);
+            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip) && counts_net(net));
             if covers && counts() && self.is_from(rule, sender) {
                 allowed = if rule.allows { Ok(index) } else { return Err(Denial::Rule(index)) };
             }
@@ -155,6 +153,11 @@ impl Policy {
 }
 
 impl PolicyRule {
+    /// Returns whether one of the rule's networks includes the host's own addresses in it. Those of `allow to internet` do not.
+    pub fn applies_to_host(&self, network: &IpNet) -> bool {
+        !(self.allows && self.has_internet() && internet().contains(network))
+    }
+
     /// Returns whether the rule was written with `to internet`.
     fn has_internet(&self) -> bool {
         internet().iter().all(|net| self.to.contains(net))

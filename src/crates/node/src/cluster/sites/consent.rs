@@ -36,12 +36,12 @@ impl Allowance {
     }
 
     /// Returns whether an `allow` rule of a policy may match a part of this traffic.
-    fn is_partly_in(&self, policy: &Policy) -> bool {
+    fn is_partly_in(&self, policy: &Policy, targets_host: bool) -> bool {
         let networks = if self.to.is_some() { self.to.as_slice() } else { internet() };
         policy.rules.iter().filter(|rule| rule.allows).any(|rule| {
             let names_sender = self.from.is_none_or(|from| rule.from.is_empty() || rule.from.contains(&from));
-            let names_dest =
-                rule.to.is_empty() || rule.to.iter().any(|to| networks.iter().any(|net| overlap(*to, *net)));
+            let mut named = rule.to.iter().filter(|to| !targets_host || rule.applies_to_host(to));
+            let names_dest = rule.to.is_empty() || named.any(|to| networks.iter().any(|net| overlap(*to, *net)));
             (names_sender || policy.source_networks(rule).next().is_some()) && names_dest
         })
     }
@@ -102,12 +102,14 @@ fn refused_routes_of(
     let cluster_policy = view.cluster_policy()?;
     let has_policy = own_policy.is_some() || cluster_policy.is_some() && !consent.obeys_only_root;
     let relayed = relayed_networks(view, target, consent)?;
+    let inline = view.inline_settings(target)?.unwrap_or_default();
 
     let mut refused = vec![];
     for dest in body.routes.iter().filter_map(dest_of) {
         let wanted = Allowance::of_route(body.source_peer_id, dest, Ports::ANY);
+        let targets_host = inline.offered().any(|own| dest == IpNet::from(own));
         let is_refused_by =
-            |policy: &Option<Policy>| policy.as_ref().is_some_and(|policy| !wanted.is_partly_in(policy));
+            |policy: &Option<Policy>| policy.as_ref().is_some_and(|policy| !wanted.is_partly_in(policy, targets_host));
         let is_agreed =
             || consent.covers_part_of(body.source_peer_id, dest) || relayed.iter().any(|offer| overlap(*offer, dest));
 
@@ -176,7 +178,7 @@ pub fn first_policy_warning(view: &View<'_>, own: PeerId, policy: &Policy) -> Re
     let consent = Consent::of(own, &site_record(view, own)?);
     let consent = consent.with_inherited(own, &view.capturing_services()?, &view.inherited(own)?);
     let mut lost = delivered_today(view, own, &consent)?;
-    lost.retain(|allowance| !allowance.is_partly_in(policy));
+    lost.retain(|allowance| !allowance.is_partly_in(policy, false));
     if lost.is_empty() {
         return Ok(None);
     }
