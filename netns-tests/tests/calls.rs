@@ -5,6 +5,7 @@ use std::{thread, time::Duration};
 use netns_tests::agent::{Agent, http_get};
 use netns_tests::bulk;
 use netns_tests::cluster::shorten_confirm_deadlines;
+use netns_tests::deadline::take_priority;
 use netns_tests::service::seen_from;
 use netns_tests::topology::{API_PORT, Profile, SERVER, SERVER_DIRECT, SERVER_DIRECT_V6, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, eventually};
@@ -124,6 +125,7 @@ fn a_background_transfer_yields_in_both_directions() {
 #[test]
 fn a_transfer_gives_way_to_a_connection_that_bypasses_arctic() {
     require!(PRODUCT);
+    take_priority();
     let world = World::new("calls-giving-way", NARROW);
     run(&world, &format!("services delete {} --yes --wait", world.tcp));
     let client = &world.sites.client;
