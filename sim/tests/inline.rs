@@ -5,6 +5,7 @@ use arctic_transport::inline::{
     early_acks::model::{Behaviour, ModelEnd, Sent, State},
     segment::Seq,
 };
+use hyper::Method;
 use serde_json::json;
 use sim::{Cluster, Options, SegmentFate, arriving_segment, twin_run};
 use std::time::Duration;
@@ -103,7 +104,8 @@ fn both_directions_take_the_wire_within_five_seconds_and_return_after_a_hold_dow
 fn a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused() {
     twin_run("a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused", SEEDS, |seed| {
         let mut cluster = form(seed);
-        let server = format!("{}/32", cluster.host("n2").address());
+        let target = cluster.host("n2").clone();
+        let server = format!("{}/32", target.address());
         cluster.act(|op| async move {
             for host in ["n2", "n3"] {
                 op.put(host, "/v1/site", json!({"managed": false})).await.expect(200);
@@ -120,6 +122,13 @@ fn a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused(
 
             let refusal = op.put("n1", &path, json!({"fallback_peer_ids": [id("n3")]})).await.expect(409);
             assert!(refusal.to_string().contains("no fallback peer"), "{refusal}");
+
+            // After a failover, the fallback peer would have to deliver the server's traffic.
+            let policy = json!({"rules": [format!("allow to {server}")]});
+            op.as_root(&target, Method::PUT, "/v1/policy", policy).await.expect(200);
+            tokio::time::sleep(5 * SECOND).await;
+            let refusal = op.put("n1", &path, json!({"fallback_peer_ids": [id("n3")]})).await.expect(409);
+            assert!(refusal.to_string().contains("n3 has not agreed"), "{refusal}");
         });
         assert_eq!(fates(&mut cluster), [Fate::Carried; 2]);
     });

@@ -8,8 +8,10 @@ use std::net::IpAddr;
 /// Refuses an update of a service that would turn one of its routes into a tunnel which cuts off an inline server.
 pub(super) fn check_new_tunnels(tx: &Tx<'_>, old: &ServiceBody, new: &ServiceRecord) -> Result<(), Refused> {
     let inline = tx.inline_table(old.source_peer_id, &[])?;
-    let had_no_tunnel = |route: &&Route| arctic_reconcile::tunnelled_servers(&inline, old, route).is_empty();
-    check_inline_servers(tx, new, &Vec::from_iter(old.routes.iter().filter(had_no_tunnel).map(|route| route.id)))
+    let has_new_fallback = new.body.fallback_peer_ids.iter().any(|peer| !old.has_end(*peer));
+    let is_new =
+        |route: &&Route| has_new_fallback || arctic_reconcile::tunnelled_servers(&inline, old, route).is_empty();
+    check_inline_servers(tx, new, &Vec::from_iter(old.routes.iter().filter(is_new).map(|route| route.id)))
 }
 
 /// Refuses a new or changed route that would make a tunnel to an inline server, at whose end nothing is delivered.
@@ -33,12 +35,11 @@ pub(super) fn check_inline_servers(tx: &Tx<'_>, service: &ServiceRecord, ids: &[
         let to_addresses = taken.map(|address| Route { dest_cidr: Some((*address).into()), ..route.clone() });
         let mut alone = service.service.clone();
         alone.body.routes = std::iter::once(route.clone()).chain(to_addresses).collect();
-        alone.body.fallback_peer_ids.clear();
-        let Some(warning) = arctic_node::consent_warnings(tx, &alone)?.pop() else { continue };
+        let Some(warning) = arctic_node::consent_warnings(tx, &alone)?.into_iter().next() else { continue };
 
         let text = format!(
-            "this change would make a tunnel to an inline server, which has not agreed to deliver its traffic; to choose for \
-             the server itself, name only {}, and no fallback peer",
+            "this change would make a tunnel to an inline server, whose traffic a target peer has not agreed to deliver; to \
+             choose for the server itself, name only {}, and no fallback peer",
             IpNet::from(first)
         );
         let hint = format!(
