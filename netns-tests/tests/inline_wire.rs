@@ -255,6 +255,12 @@ fn a_rule_for_the_internet_is_no_agreement_to_a_tunnel_to_the_server_itself() {
     let command = said.split('`').find_map(|quoted| quoted.strip_prefix("arctic ")).expect(&said);
     tokyo.ok(&Vec::from_iter(command.split(' '))).unwrap();
     eventually("the route is accepted", DEADLINE, || london.ok(&around_server).is_ok());
+
+    // The rest of the route is still delivered when the server withdraws its agreement.
+    london.ok(&["routes", "add", "203.0.113.0/24", "--via", "tokyo"]).unwrap();
+    tokyo.ok(&["policy", "delete", "2", "--yes"]).unwrap();
+    wait_for_output(&way, "tokyo", &["doctor"], "routes 203.0.113.20/32 to tokyo, which has not agreed");
+    wait_for_output(&way, "london", &["status"], "degraded");
 }
 
 // accepts: 128-1

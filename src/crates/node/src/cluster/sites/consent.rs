@@ -3,8 +3,8 @@
 use super::Sites;
 use arctic_cluster::membership::{published_policy, site_record};
 use arctic_core::{
-    model::{Family, Finding, PeerId, Policy, Ports, Route, Service, same_name, shell_word},
-    routing::{Consent, internet, is_default_route, overlap},
+    model::{Family, Finding, PeerId, Policy, Ports, Route, Service, ServiceBody, same_name, shell_word},
+    routing::{Consent, InlineTable, internet, is_default_route, overlap},
 };
 use arctic_reconcile::is_between_servers;
 use arctic_store::{StoreError, View};
@@ -262,13 +262,33 @@ pub fn refused_routes(view: &View<'_>, own: PeerId) -> Result<Vec<Finding>, Stor
         let mut service = whole.clone();
         service.body.routes.retain(|route| !is_between_servers(&inline, own, &whole.body, route));
 
+        let mut refused = refused_routes_of(view, &service, own, &limits.consent)?;
+        if refused.is_empty() && service.body.target_peer_id == own {
+            service.body.routes = parts_for_server(&inline, &service.body);
+            refused = refused_routes_of(view, &service, own, &limits.consent)?;
+        }
+
         let name = &service.body.name;
-        for RefusedRoute { dest, fix } in refused_routes_of(view, &service, own, &limits.consent)? {
+        for RefusedRoute { dest, fix } in refused {
             let cause = format!("service {name} routes {dest} to {host}, which has not agreed to deliver there");
             findings.push(Finding::new("route.refused", cause, fix));
         }
     }
     Ok(findings)
+}
+
+/// Returns the parts of an inline peer's routes that lead to this server itself. Their refusal cuts the two servers off from
+/// each other, even if the rest is delivered. A route for everything is left out, because it yields to this server's endpoints.
+fn parts_for_server(inline: &InlineTable, body: &ServiceBody) -> Vec<Route> {
+    let is_from_server = inline.peers.contains_key(&body.source_peer_id) && !body.requires_interface;
+    let addresses = inline.own.iter().filter(|_| is_from_server).flat_map(|own| &own.addresses);
+
+    let parts = addresses.filter_map(|own| {
+        let covers = |dest: IpNet| !is_default_route(dest) && dest.contains(&own.offered);
+        let route = body.routes.iter().find(|route| route.dest_cidr.is_some_and(covers))?;
+        Some(Route { dest_cidr: Some(own.offered.into()), ..route.clone() })
+    });
+    parts.collect()
 }
 
 fn name_of(view: &View<'_>, peer: PeerId) -> Result<String, StoreError> {
