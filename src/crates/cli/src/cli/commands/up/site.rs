@@ -14,8 +14,8 @@ use serde_json::json;
 use std::net::IpAddr;
 
 const ABOUT_INLINE: &str = "\
-Inline is for speed. Traffic with near servers stays on the wire, and whoever blocks Arctic's ports gets the rest in clear. \
-To enforce encryption, use --host-to-host.";
+Inline is for speed. Traffic with near servers stays on the wire by default, and whoever blocks Arctic's ports gets the rest \
+in clear. To enforce encryption, use --host-to-host.";
 const ABOUT_TUNNEL: &str = "\
 A tunnel changes what the servers see:
   - The other server's packets arrive on arctic-tun*, so rules and programs that are bound to the uplink miss them.
