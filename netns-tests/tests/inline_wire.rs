@@ -243,6 +243,7 @@ fn a_rule_for_the_internet_is_no_agreement_to_a_tunnel_to_the_server_itself() {
     let way = inline_pair();
     let [london, tokyo] = NAMES.map(|name| way.shell(name));
     let try_route = |network| ["routes", "add", network, "--via", "tokyo", "--dry-run"];
+    // A dry run checks a route only if its service exists, so this creates one.
     london.ok(&["routes", "add", "2001:db8:2::20/128", "--via", "tokyo"]).unwrap();
 
     // A route for everything yields to the server's endpoint, so it needs no more than this rule.

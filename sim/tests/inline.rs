@@ -126,6 +126,7 @@ fn a_fallback_peer_that_would_turn_a_route_to_a_server_into_a_tunnel_is_refused(
             // After a failover, the fallback peer would have to deliver the server's traffic.
             let policy = json!({"rules": [format!("allow to {server}")]});
             op.as_root(&target, Method::PUT, "/v1/policy", policy).await.expect(200);
+            // In this much virtual time, gossip brings the policy to n1.
             tokio::time::sleep(5 * SECOND).await;
             let refusal = op.put("n1", &path, json!({"fallback_peer_ids": [id("n3")]})).await.expect(409);
             assert!(refusal.to_string().contains("n3 has not agreed"), "{refusal}");

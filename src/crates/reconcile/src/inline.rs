@@ -18,7 +18,7 @@ fn other_end(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<P
     (is_plain && is_end && table.peers.contains_key(&other)).then_some(other)
 }
 
-/// Returns that peer unless the service has fallback peers, to which only a tunnel can fail over.
+/// Like `other_end`, but returns `None` for a service with fallback peers, because only a tunnel can fail over to them.
 pub fn inline_peer_of(table: &InlineTable, local: PeerId, body: &ServiceBody) -> Option<PeerId> {
     other_end(table, local, body).filter(|_| body.fallback_peer_ids.is_empty())
 }

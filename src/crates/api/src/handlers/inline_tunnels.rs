@@ -5,7 +5,8 @@ use arctic_store::Tx;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// Refuses an update of a service that would turn one of its routes into a tunnel which cuts off an inline server.
+/// Refuses an update of a service that could cut off an inline server, by turning a route into a tunnel or by giving a
+/// tunnel a new fallback peer.
 pub(super) fn check_new_tunnels(tx: &Tx<'_>, old: &ServiceBody, new: &ServiceRecord) -> Result<(), Refused> {
     let inline = tx.inline_table(old.source_peer_id, &[])?;
     let has_new_fallback = new.body.fallback_peer_ids.iter().any(|peer| !old.has_end(*peer));
