@@ -262,6 +262,10 @@ fn a_rule_for_the_internet_is_no_agreement_to_a_tunnel_to_the_server_itself() {
     tokyo.ok(&["policy", "delete", "2", "--yes"]).unwrap();
     wait_for_output(&way, "tokyo", &["doctor"], "routes 203.0.113.20/32 to tokyo, which has not agreed");
     wait_for_output(&way, "london", &["status"], "degraded");
+
+    // A direct route takes the server out of the tunnel again.
+    london.ok(&["routes", "add", "203.0.113.20/32", "--direct"]).unwrap();
+    eventually("tokyo passes its checks again", DEADLINE, || tokyo.ok(&["doctor"]).is_ok());
 }
 
 // accepts: 128-1

@@ -1,9 +1,9 @@
 //! Tells operators about routes to which a host has not agreed (sites.md §2, §4).
 
 use super::Sites;
-use arctic_cluster::membership::{published_policy, site_record};
+use arctic_cluster::membership::{published_policy, site_record, stored_options};
 use arctic_core::{
-    model::{Family, Finding, PeerId, Policy, Ports, Route, Service, ServiceBody, same_name, shell_word},
+    model::{Family, Finding, PeerId, Policy, Ports, Route, RouteKind, Service, same_name, shell_word},
     routing::{Consent, InlineTable, internet, is_default_route, overlap},
 };
 use arctic_reconcile::is_between_servers;
@@ -264,7 +264,7 @@ pub fn refused_routes(view: &View<'_>, own: PeerId) -> Result<Vec<Finding>, Stor
 
         let mut refused = refused_routes_of(view, &service, own, &limits.consent)?;
         if refused.is_empty() && service.body.target_peer_id == own {
-            service.body.routes = parts_for_server(&inline, &service.body);
+            service.body.routes = parts_for_server(view, &inline, &service)?;
             refused = refused_routes_of(view, &service, own, &limits.consent)?;
         }
 
@@ -278,17 +278,34 @@ pub fn refused_routes(view: &View<'_>, own: PeerId) -> Result<Vec<Finding>, Stor
 }
 
 /// Returns the parts of an inline peer's routes that lead to this server itself. Their refusal cuts the two servers off from
-/// each other, even if the rest is delivered. A route for everything is left out, because it yields to this server's endpoints.
-fn parts_for_server(inline: &InlineTable, body: &ServiceBody) -> Vec<Route> {
-    let is_from_server = inline.peers.contains_key(&body.source_peer_id) && !body.requires_interface;
-    let addresses = inline.own.iter().filter(|_| is_from_server).flat_map(|own| &own.addresses);
+/// each other, even if the rest is delivered. A route that yields is left out, because only its source knows what it spares.
+fn parts_for_server(view: &View<'_>, inline: &InlineTable, service: &Service) -> Result<Vec<Route>, StoreError> {
+    let Service { id, body, .. } = service;
+    if !inline.peers.contains_key(&body.source_peer_id) || body.requires_interface {
+        return Ok(vec![]);
+    }
+    let options = stored_options(view, body.source_peer_id, *id)?;
+    let routes = Vec::from_iter(body.routes.iter().filter(|route| !options.is(route.id, RouteKind::Default)));
+    let direct = direct_networks(view, body.source_peer_id)?;
 
-    let parts = addresses.filter_map(|own| {
-        let covers = |dest: IpNet| !is_default_route(dest) && dest.contains(&own.offered);
-        let route = body.routes.iter().find(|route| route.dest_cidr.is_some_and(covers))?;
+    let parts = inline.own.iter().flat_map(|own| &own.addresses).filter_map(|own| {
+        let overrides = |direct: &IpNet, dest: IpNet| direct.contains(&own.offered) && dest.contains(direct);
+        let takes = |dest: IpNet| dest.contains(&own.offered) && !direct.iter().any(|net| overrides(net, dest));
+        let route = *routes.iter().find(|route| route.dest_cidr.is_some_and(takes))?;
         Some(Route { dest_cidr: Some(own.offered.into()), ..route.clone() })
     });
-    parts.collect()
+    Ok(parts.collect())
+}
+
+/// Returns the destinations of those direct routes of a peer that apply to all clients and ports.
+fn direct_networks(view: &View<'_>, peer: PeerId) -> Result<Vec<IpNet>, StoreError> {
+    let mut networks = vec![];
+    for service in view.service_records()?.iter().filter(|service| service.body.source_peer_id == peer) {
+        let direct = service.body.routes.iter().filter(|route| service.options.is(route.id, RouteKind::Direct));
+        let for_all = direct.filter(|route| route.source_cidr.is_none() && route.ports.is_any());
+        networks.extend(for_all.filter_map(|route| route.dest_cidr));
+    }
+    Ok(networks)
 }
 
 fn name_of(view: &View<'_>, peer: PeerId) -> Result<String, StoreError> {
