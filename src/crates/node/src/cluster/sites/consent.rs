@@ -285,8 +285,9 @@ fn parts_for_server(view: &View<'_>, inline: &InlineTable, service: &Service) ->
         return Ok(vec![]);
     }
     let options = stored_options(view, body.source_peer_id, *id)?;
-    let routes = Vec::from_iter(body.routes.iter().filter(|route| !options.is(route.id, RouteKind::Default)));
-    let direct = direct_networks(view, body.source_peer_id)?;
+    let yields = |route: &Route| options.is(route.id, RouteKind::Default) && !body.fail_closed;
+    let routes = Vec::from_iter(body.routes.iter().filter(|route| !yields(route)));
+    let direct = if body.fail_closed { vec![] } else { direct_networks(view, body.source_peer_id)? };
 
     let parts = inline.own.iter().flat_map(|own| &own.addresses).filter_map(|own| {
         let overrides = |direct: &IpNet, dest: IpNet| direct.contains(&own.offered) && dest.contains(direct);
