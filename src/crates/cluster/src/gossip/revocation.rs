@@ -170,6 +170,11 @@ impl Revocations {
         self.about_id(id).chain(others).map(|r| r.this.clone()).collect()
     }
 
+    /// Returns the revocations of peer `id` that the readmission by `issuer` lists.
+    pub(crate) fn answered_by(&self, issuer: PeerId, id: PeerId) -> &[AnsweredRevocation] {
+        self.readmissions.get(&id).and_then(|by| by.get(&issuer)).map_or(&[], |r| &r.body.answers)
+    }
+
     /// Returns the id and key of every peer that a revocation names, even if the peer was readmitted.
     pub fn subjects(&self) -> impl Iterator<Item = (PeerId, PublicKey)> {
         self.revocations.values().flat_map(BTreeMap::values).map(|r| (r.subject, r.key))

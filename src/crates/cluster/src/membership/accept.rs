@@ -74,6 +74,7 @@ fn store<L: Ledger>(
     }
     ledger.put_peer(&row)?;
     ledger.put_verified(&accepted.record)?;
+    super::readmission::repeat_readmissions(ledger, author, *now)?;
     end_approval(ledger, author, key)?;
     let voucher = if we_answered {
         accepted.voucher.clone()

@@ -184,14 +184,15 @@ impl Member {
         Ok(vec![if revocations.is_empty() { FollowUp::Unknown(peer) } else { FollowUp::Trust(revocations) }])
     }
 
-    /// Runs periodic maintenance: renews this agent's vouchers, drops expired approvals to join and untrusted peers
-    /// that no longer have a voucher (cluster.md §4), and garbage-collects tombstones. Call it every
+    /// Runs periodic maintenance: renews this agent's vouchers, repeats readmissions, drops expired approvals to join and
+    /// untrusted peers that no longer have a voucher (cluster.md §4), and garbage-collects tombstones. Call it every
     /// [`VOUCHER_CHECK_INTERVAL`](super::VOUCHER_CHECK_INTERVAL).
     pub fn tend_records<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
         let count = renew_vouchers(ledger, own, now)?;
         if count > 0 {
             tracing::debug!(count, "renewed vouchers for trusted peers");
         }
+        super::readmission::repeat_readmissions(ledger, own.author, now)?;
         approval::expire_approvals(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
         super::ledger::tunnel_keys::warn_of_shared_keys(ledger)?;

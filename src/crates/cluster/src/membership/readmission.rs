@@ -1,6 +1,6 @@
 //! Lets a host return after it was removed or has left (cluster.md §8).
 
-use super::{Author, Ledger, LedgerView};
+use super::{Author, Ledger, LedgerView, PeerRow};
 use crate::{
     gossip::RevocationStatus,
     handshake::{IssuedInvitation, Reason},
@@ -24,6 +24,28 @@ pub fn readmit<L: Ledger>(
     let answers = ledger.revocations()?.against(peer, &key);
     let readmission = ReadmissionBody { peer_id: peer, public_key: key, answers, readmitted_at: now };
     ledger.put_own(author, kind::READMISSION, &peer.to_string(), &readmission)
+}
+
+/// Writes this agent's own readmission for each trusted peer that only other members have readmitted.
+///
+/// The peer then no longer depends on the member that took it back. Otherwise it would be removed together with that member,
+/// and refused by each host that joins while that member is down, because such a host stores none of that member's records.
+pub(super) fn repeat_readmissions<L: Ledger>(ledger: &L, author: &Author, now: UnixTime) -> Result<(), L::Error> {
+    let own = author.peer_id;
+    let revocations = ledger.revocations()?;
+    let is_clear = |id, key: &PublicKey| revocations.standing(id, Some(key)) == RevocationStatus::Clear;
+    if own.is_restricted() || !is_clear(own, &author.key.public()) || ledger.is_contested()? || ledger.is_behind()? {
+        return Ok(());
+    }
+
+    for PeerRow { peer_id, public_key, .. } in ledger.peers()?.iter().filter(|row| row.trusted && row.peer_id != own) {
+        let answered = revocations.answered_by(own, *peer_id);
+        let is_dependent = revocations.against(*peer_id, public_key).iter().any(|answer| !answered.contains(answer));
+        if is_dependent && is_clear(*peer_id, public_key) {
+            readmit(ledger, author, *peer_id, *public_key, now)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the revocations of all hosts that are removed at present.

@@ -81,9 +81,7 @@ impl Decisions {
         Ok(self.follow(vec![FollowUp::Trust(vec![tombstone.clone()])])?)
     }
 
-    /// Runs the periodic maintenance of membership records. It renews this agent's vouchers for its peers, drops
-    /// expired approvals to join, forgets untrusted agents that no longer have a voucher, and discards old tombstones
-    /// (cluster.md §4).
+    /// Runs the periodic maintenance of membership records, which [`Member::tend_records`] describes.
     pub(crate) async fn drive_vouchers(self: Arc<Self>, stop: CancellationToken) {
         loop {
             match self.decide(|tx, own, now| Member::tend_records(tx, own, now)).await {

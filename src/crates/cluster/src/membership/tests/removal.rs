@@ -71,7 +71,7 @@ fn a_removed_agent_keeps_the_records_of_peers_that_reject_it() {
 
 #[test]
 fn a_peer_whose_readmission_is_invalid_learns_why_it_is_not_trusted() {
-    // n0 removes n1, n2 readmits n1, and n0 removes n2. n2's readmission is now invalid, so n1 is revoked again.
+    // n0 removes n1, n2 readmits n1, and n0 removes n2 before it has met n1 again. n2's readmission is now invalid.
     let world = World::of(3);
     world.add(0, 1).unwrap();
     world.add(0, 2).unwrap();
@@ -80,8 +80,10 @@ fn a_peer_whose_readmission_is_invalid_learns_why_it_is_not_trusted() {
     let first = remove_peer(&zero.ledger, &zero.author, one.id(), NOW).unwrap().unwrap();
     merge_records(&two.ledger, &two.author, std::slice::from_ref(&first)).unwrap();
     world.add(2, 1).unwrap();
-    world.gossip();
-    assert!(one.trusts(zero) && zero.trusts(one));
+    world.take(zero, two);
+    world.take(one, two);
+    assert!(one.trusts(zero) && !zero.trusts(one));
+    assert_eq!(zero.ledger.revoked_identities().unwrap(), [].into());
     let second = remove_peer(&zero.ledger, &zero.author, two.id(), NOW).unwrap().unwrap();
     let told = grounds(&zero.ledger, one.id()).unwrap();
     assert_eq!(told, [first, second.clone()]);
@@ -92,6 +94,68 @@ fn a_peer_whose_readmission_is_invalid_learns_why_it_is_not_trusted() {
         [],
         "revocations that are already stored are not returned again"
     );
+}
+
+/// Returns a world in which n0 has removed n1, n2 has readmitted it, and n0 trusts it again. n3 is not a member.
+fn after_a_readmission() -> World {
+    let world = World::of(4);
+    world.add(0, 1).unwrap();
+    world.add(0, 2).unwrap();
+    world.gossip();
+    let [zero, one, two, _] = &world.agents[..] else { unreachable!() };
+
+    remove_peer(&zero.ledger, &zero.author, one.id(), NOW).unwrap().unwrap();
+    world.take(two, zero);
+    world.add(2, 1).unwrap();
+    world.gossip();
+    assert!(zero.trusts(one));
+    world
+}
+
+#[test]
+fn a_new_member_accepts_a_readmitted_peer_without_meeting_the_member_that_readmitted_it() {
+    let world = after_a_readmission();
+    let [zero, _, two, three] = &world.agents[..] else { unreachable!() };
+    world.add(0, 3).unwrap();
+    world.take(three, zero);
+
+    assert!(!three.trusts(two));
+    assert_eq!(three.ledger.revoked_identities().unwrap(), [].into());
+}
+
+#[test]
+fn a_readmitted_peer_stays_when_the_member_that_readmitted_it_is_removed() {
+    let world = after_a_readmission();
+    let [zero, _, two, _] = &world.agents[..] else { unreachable!() };
+    remove_peer(&zero.ledger, &zero.author, two.id(), NOW).unwrap().unwrap();
+
+    assert_eq!(zero.ledger.revoked_identities().unwrap(), [(two.id(), two.author.key.public())].into());
+}
+
+#[test]
+fn maintenance_repeats_a_readmission_from_before_an_upgrade_once() {
+    let world = after_a_readmission();
+    let [zero, one, ..] = &world.agents[..] else { unreachable!() };
+    let own = RecordKey { kind: kind::READMISSION.into(), id: one.id().to_string(), owner: zero.id() };
+    zero.ledger.forget_record(&own).unwrap();
+
+    let tend = || {
+        Member::tend_records(&zero.ledger, zero.own(), NOW).unwrap();
+        zero.ledger.record(&own).unwrap().expect("the readmission is repeated")
+    };
+    assert_eq!(tend(), tend());
+}
+
+#[test]
+fn a_revocation_of_a_peer_that_is_still_trusted_is_not_cancelled_by_a_repetition() {
+    let world = after_a_readmission();
+    let [zero, one, two, _] = &world.agents[..] else { unreachable!() };
+    remove_peer(&two.ledger, &two.author, one.id(), NOW).unwrap().unwrap();
+    world.take(zero, two);
+    assert!(zero.trusts(one));
+
+    Member::tend_records(&zero.ledger, zero.own(), NOW).unwrap();
+    assert_eq!(zero.ledger.revoked_identities().unwrap(), [(one.id(), one.author.key.public())].into());
 }
 
 #[test]
