@@ -23,10 +23,10 @@ fn state(host: &Host, interface: &str) -> String {
     let links = format!("ip -o -d link show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //; s/qdisc.*group/group/'");
     host.sh(&format!(
         "nft -s list ruleset | sed 's/ expires [0-9a-z]*//; /set vouched/,/^\t}}/{{/ [.] 0x/d}}; /set judged/,/^\t}}/{{/ [.] [0-9]/d}}' |
-           sed '/map clients/,/^\t}}/{{/ : [0-9a-f]*[.:]/d}}' | {IN_ORDER_OF_NAMES}
-         for family in -4 -6; do ip $family rule | sort; for table in 610 611; do ip $family route show table $table; done; done
+           sed '/map clients/,/^\t}}/{{/ : [0-9a-f]*[.:]/d}}; /set released/,/^\t}}/{{/[0-9]\\(,\\| }}\\)/d}}' | {IN_ORDER_OF_NAMES}
+         for family in -4 -6; do ip $family rule | sort; for table in 610 611; do ip $family route show table $table | sort; done; done
          {settings} {links}; ip -o address show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80
-         ip -o address show dev arctic-tun0 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80; true"
+         ip -o address show dev arctic-tun0 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80 | sort; true"
     ))
     .unwrap()
 }
@@ -115,5 +115,6 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
 fn difference(before: &str, now: &str) -> String {
     let missing = before.lines().filter(|line| !now.contains(line)).map(|line| format!("- {line}\n"));
     let more = now.lines().filter(|line| !before.contains(line)).map(|line| format!("+ {line}\n"));
-    missing.chain(more).collect()
+    let lines = String::from_iter(missing.chain(more));
+    if lines.is_empty() { format!("the order of the lines has changed from\n{before}\nto\n{now}") } else { lines }
 }
