@@ -243,7 +243,8 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
     assert_eq!(sites.london.namespace().processes(), [pid.cast_signed()], "the agent is the only process on its host");
     assert_eq!(rules_at_client(), client_before, "the CLI must not write rules");
     assert_eq!(firewall(), before, "the host's own firewall is unchanged");
-    let hits = sites.london.sh("nft list ruleset | grep 8080").unwrap();
+    // The elements that expire have random numbers.
+    let hits = sites.london.sh("nft list ruleset | grep 8080 | grep -v expires").unwrap();
     let (own, ours): (Vec<&str>, Vec<&str>) = hits.lines().partition(|line| line.contains("tcp dport 8080 counter"));
     assert_eq!(own.len(), 1, "{hits}");
     assert!(

@@ -217,6 +217,8 @@ fn a_connection_opens_with_a_syn_that_waited_until_the_kernel_had_forgotten_the_
     require!(PRODUCT);
     let mut world = guarded("late-syn");
     let (client, london, agent) = (&world.sites.client, &world.sites.london, world.cluster.london.process());
+    // The kernel would otherwise keep a half-open connection almost until the stopped agent counts as dead.
+    london.sysctl("net/ipv4/tcp_synack_retries", "1").unwrap();
     let half_open = || london.sh("ss -Htn state syn-recv sport = 7").unwrap().lines().count();
     client
         .sh("nft 'table inet lossy { chain in { type filter hook input priority 0; tcp sport 7 counter drop; }; }'")

@@ -103,6 +103,29 @@ fn a_client_is_not_accepted_until_the_target_peer_is_back() {
     assert_delivered(&inbox, &SERVERS);
 }
 
+/// The client has nothing to send, so only a repeated SYN-ACK makes it repeat its ACK.
+#[test]
+fn a_server_that_speaks_first_is_heard_although_the_ack_of_the_handshake_was_lost() {
+    require!(PRODUCT);
+    let world = World::new("lost-ack", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let (client, everywhere) = (&world.sites.client, at(Ipv6Addr::UNSPECIFIED.into(), ORDERS_PORT));
+    let greet = |mut stream: &TcpStream| stream.write_all(b"hello");
+    let _service = TcpService::start(&world.sites.server, everywhere, greet).unwrap();
+
+    for server in [SERVER, SERVER_V6] {
+        let loss = format!("tcp dport {ORDERS_PORT} tcp flags == ack numgen inc mod 1000 == 0 counter drop");
+        client
+            .sh(&format!("nft 'table inet lossy {{ chain out {{ type filter hook output priority 0; {loss}; }}; }}'"))
+            .unwrap();
+
+        let mut stream = client.run(|| TcpStream::connect_timeout(&at(server, ORDERS_PORT), DEADLINE)).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        assert_eq!(io::read_to_string(&mut stream).unwrap(), "hello");
+        assert!(client.sh("nft list table inet lossy && nft delete table inet lossy").unwrap().contains("packets 1 "));
+    }
+}
+
 /// A client repeats its SYN in the same tick of the clock in which the kernel repeats its SYN-ACK, so two processors can pass
 /// these segments through the rules at once. A stream of repeated SYNs makes that meeting likely.
 #[test]
@@ -130,7 +153,6 @@ fn a_repeated_syn_does_not_let_a_held_synack_pass() {
     eventually("a SYN is answered while the target is up", DEADLINE, || answered().contains("19999"));
     drop_input(&world.sites.tokyo, "");
     wait_until_down(&world.cluster.operator);
-    client.sh("nft flush set ip watch answered").unwrap();
 
     let unanswered = || connections(&world.sites.london, "target_unreachable");
     let before = unanswered();
@@ -141,7 +163,7 @@ fn a_repeated_syn_does_not_let_a_held_synack_pass() {
 
     eventually("the agent has held back SYN-ACKs", DEADLINE, || unanswered() > before);
     let answered = answered();
-    assert!(!answered.contains("\"elem\""), "{answered}");
+    assert!(answered.contains("\"elem\": [19999]"), "{answered}");
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     assert!(!sites.london.sh("ip -d link").unwrap().contains("wireguard"));
 
     assert_eq!(main_table(), before_agents, "the main routing table is unchanged");
-    let rules = sites.london.sh("nft list ruleset").unwrap();
+    let rules = sites.london.sh("nft list ruleset | grep -v expires").unwrap();
     assert!(!rules.contains("8080"), "no route covers a peer, so no rule names its port: {rules}");
     let log = cluster.london.log().unwrap();
     for reconciler in ["component=fwmgr reconciler=firewall", "component=tproxymgr reconciler=tproxy"] {

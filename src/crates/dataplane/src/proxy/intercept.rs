@@ -18,8 +18,8 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long the old listener lets clients finish their handshakes at a reload. It outlasts the half-open connections, because the
-/// kernel resets a repeated SYN that meets one whose listener has closed.
+/// How long the old listener lets clients finish their handshakes at a reload. It outlasts the half-open connections whose
+/// SYN-ACK is held back, because the kernel resets a repeated SYN that meets one whose listener has closed.
 const LAST_HANDSHAKES: Duration = Duration::from_millis(1300);
 
 /// The error for a TProxy listener that cannot be opened at this address.

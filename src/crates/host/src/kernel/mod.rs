@@ -60,7 +60,7 @@ pub use program::{
 };
 pub use ruleset::{
     ANSWERS_GROUP, AS_PACKETS_FOR, Capture, ClosedUplink, DECLINING_PRIORITY, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY,
-    PeerSocket, PublicUplink, Ruleset, TABLE_TCP, TABLE_TUNNEL, TRACED_PRIORITY, Tunnel, VOUCHED_FOR,
+    PeerSocket, PublicUplink, RELEASED_FOR, Ruleset, TABLE_TCP, TABLE_TUNNEL, TRACED_PRIORITY, Tunnel, VOUCHED_FOR,
     VOUCHING_PRIORITY,
 };
 pub use sample::{DropPoint, Obstacle, Sample, SampleStage};

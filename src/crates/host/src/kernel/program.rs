@@ -91,6 +91,8 @@ pub enum Elements {
     /// Arctic's TCP proxy to reach the destination (the SYN-ACK fast path). It is keyed by address, port and connection
     /// mark. An nftables rule adds the elements, and each lasts for `VOUCHED_FOR`.
     Vouched(Family),
+    /// The sequence numbers of the SYN-ACKs that clients have recently been sent. Only [`Action::NoteReleased`] adds them.
+    Released,
     /// Single addresses. With a timeout, each expires unless a rule renews it.
     Addresses {
         family: Family,
@@ -268,6 +270,7 @@ impl Rule {
             Match::Alive | Match::NotAlive => Some(sets::LIVENESS),
             Match::PeerSocket(family) => Some(sets::peers(*family)),
             Match::Judged(family) => Some(sets::judged(*family)),
+            Match::NotReleased => Some(sets::RELEASED),
             Match::NotVouched(family) => Some(sets::vouched(*family)),
             _ => None,
         });
@@ -278,6 +281,7 @@ impl Rule {
             Action::NoteConnection(_, set) | Action::ForgetConnection(_, set) => Some(set.as_str()),
             Action::RenewLiveness => Some(sets::LIVENESS),
             Action::NoteJudged(family) => Some(sets::judged(*family)),
+            Action::NoteReleased => Some(sets::RELEASED),
             Action::Vouch(family) => Some(sets::vouched(*family)),
             Action::LearnClient(family) | Action::SetSource(family, Origin::Announcement) => {
                 Some(sets::clients(*family))
@@ -451,6 +455,8 @@ pub enum Match {
     /// Matches a SYN-ACK to a captured client that must wait for Arctic's TCP proxy, because the server that the client
     /// connects to is not on the SYN-ACK fast path (`Elements::Vouched`).
     NotVouched(Family),
+    /// No SYN-ACK with this sequence number has recently reached [`Action::NoteReleased`].
+    NotReleased,
     /// Matches a packet whose sending socket has the given priority (`SO_PRIORITY`).
     Priority(u32),
     PriorityIsNot(u32),
@@ -579,6 +585,8 @@ pub enum Action {
     /// Adds the source of a SYN-ACK to the nftables set `Elements::Vouched`, so that the kernel sends later SYN-ACKs
     /// for that destination without waiting for Arctic's TCP proxy.
     Vouch(Family),
+    /// Adds the sequence number of a SYN-ACK to the set [`Elements::Released`], without renewing an element.
+    NoteReleased,
     /// Jumps to the chain that an nftables verdict map lists for the packet. If there is none, or that chain ends
     /// without a verdict, the packet continues with the next rule.
     JumpBy {

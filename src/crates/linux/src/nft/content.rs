@@ -13,8 +13,9 @@ use std::hash::{Hash, Hasher};
 const READING: &str = "reading tables arctic and arctic_iptun";
 /// The nftables sets whose elements expire on their own, and are therefore left out of the hash (fingerprint) of
 /// Arctic's tables.
-const EXPIRING: [&str; 7] = [
+const EXPIRING: [&str; 8] = [
     sets::LIVENESS,
+    sets::RELEASED,
     sets::VOUCHED_V4,
     sets::VOUCHED_V6,
     sets::clients(Family::V4),

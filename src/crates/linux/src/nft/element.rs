@@ -8,7 +8,8 @@ use super::{
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP, ICMP_V6, octets};
 use arctic_host::kernel::{
-    ANNOUNCED_FOR, Covers, Elements, Family, FlowKey, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
+    ANNOUNCED_FOR, Covers, Elements, Family, FlowKey, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket,
+    RELEASED_FOR, VOUCHED_FOR,
 };
 use ipnet::IpNet;
 use std::time::Duration;
@@ -22,6 +23,7 @@ const ELEMENT_INTERVAL_END: u32 = 0x1;
 const DATA_VERDICT: u32 = 0xffff_ff00;
 /// The data type numbers that the `nft` command uses. A concatenation uses 6 bits for each type.
 const TYPE_NFPROTO: u32 = 2;
+const TYPE_INTEGER: u32 = 4;
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_INET_PROTOCOL: u32 = 12;
@@ -35,7 +37,17 @@ const RTN_LOCAL: u32 = 2;
 const RTN_BROADCAST: u32 = 3;
 const RTN_MULTICAST: u32 = 5;
 /// The user data that tells `nft list` that a set's keys are in host byte order.
-const USERDATA_HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
+const USERDATA_HOST_ORDER: &[u8] = &[0, 4, 1, 0, 0, 0];
+/// The user data that makes `nft list` declare a set with `typeof tcp sequence`, because no named type fits that key. Each
+/// entry has a kind, a length and a value.
+#[rustfmt::skip]
+const USERDATA_TCP_SEQUENCE: &[u8] = &[
+    0, 4, 2, 0, 0, 0, // The key is in network byte order.
+    3, 26, 0, 4, 7, 0, 0, 0, // Its expression reads the packet.
+    1, 18, 0, 4, 8, 0, 0, 0, // The header is that of TCP.
+    1, 4, 3, 0, 0, 0, // The field is the sequence number.
+    4, 4, 32, 0, 0, 0, // It has 32 bits.
+];
 
 #[derive(Default)]
 pub(crate) struct SetShape {
@@ -43,7 +55,7 @@ pub(crate) struct SetShape {
     key_bytes: u32,
     flags: u32,
     timeout_ms: u64,
-    host_order: bool,
+    userdata: &'static [u8],
     /// The length in bytes of each field of an nftables set key that concatenates several ranges.
     fields: Vec<u32>,
 }
@@ -93,16 +105,24 @@ impl SetShape {
                 timeout_ms: arctic_host::inline::LEASE.as_secs() * 1000,
                 ..plain(TYPE_NFPROTO, 1)
             },
-            Elements::NotForwarded => Self { host_order: true, ..plain(TYPE_FIB_ADDRESS, 4) },
+            Elements::NotForwarded => Self { userdata: USERDATA_HOST_ORDER, ..plain(TYPE_FIB_ADDRESS, 4) },
             Elements::IcmpErrors => plain((TYPE_INET_PROTOCOL << 6) | TYPE_CT_STATE, 8),
-            Elements::Marks(_) => Self { host_order: true, ..plain(TYPE_MARK, 4) },
+            Elements::Marks(_) => Self { userdata: USERDATA_HOST_ORDER, ..plain(TYPE_MARK, 4) },
             Elements::PeersV4(_) => plain(socket(TYPE_IPV4), 12),
             Elements::PeersV6(_) => plain(socket(TYPE_IPV6), 24),
-            Elements::Interfaces(_) => Self { host_order: true, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) },
+            Elements::Interfaces(_) => {
+                Self { userdata: USERDATA_HOST_ORDER, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) }
+            }
             Elements::Networks(family, _) => {
                 let (key_type, bytes) = address_type(*family);
                 Self { flags: SET_INTERVAL, ..plain(key_type, bytes) }
             }
+            Elements::Released => Self {
+                flags: SET_TIMEOUT | SET_DYNAMIC,
+                timeout_ms: RELEASED_FOR.as_millis() as u64,
+                userdata: USERDATA_TCP_SEQUENCE,
+                ..plain(TYPE_INTEGER, 4)
+            },
             Elements::Judged(family) => Self::of_connections(*family, JUDGED_FOR),
             Elements::Connections { family, timeout } => Self::of_connections(*family, *timeout),
             Elements::Addresses { family, timeout, .. } => Self::of_addresses(*family, *timeout),
@@ -117,9 +137,11 @@ impl SetShape {
                 let key = plain((((address << 6) | TYPE_INET_SERVICE) << 6) | TYPE_MARK, bytes + 8);
                 Self { flags: SET_TIMEOUT, timeout_ms: VOUCHED_FOR.as_millis() as u64, ..key }
             }
-            Elements::Jumps { key: Key::Interface, .. } => {
-                Self { flags: SET_MAP, host_order: true, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) }
-            }
+            Elements::Jumps { key: Key::Interface, .. } => Self {
+                flags: SET_MAP,
+                userdata: USERDATA_HOST_ORDER,
+                ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES)
+            },
             Elements::Jumps { key: Key::Source(family, _) | Key::Dest(family, _), .. } => {
                 let (key_type, bytes) = address_type(*family);
                 Self { flags: SET_MAP, ..plain(key_type, bytes) }
@@ -159,8 +181,8 @@ impl SetShape {
         if self.timeout_ms > 0 {
             w.be64(11, self.timeout_ms);
         }
-        if self.host_order {
-            w.bytes(13, &USERDATA_HOST_ORDER);
+        if !self.userdata.is_empty() {
+            w.bytes(13, self.userdata);
         }
     }
 }
@@ -212,7 +234,7 @@ impl Element {
             Elements::Pairs(_, pairs) => {
                 keys(pairs.iter().map(|(source, dest)| [octets(*source), octets(*dest)].concat()).collect())
             }
-            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) => vec![],
+            Elements::Vouched(_) | Elements::Released | Elements::Judged(_) | Elements::Clients(_) => vec![],
             Elements::Flows { .. } | Elements::Connections { .. } => vec![],
             Elements::Jumps { jumps, .. } => {
                 let intervals = has_intervals(jumps);

@@ -1,9 +1,9 @@
 //! Decides whether the kernel still knows the half-open connection of a SYN-ACK that the agent has held back.
 //!
-//! The kernel retransmits a SYN-ACK after one second. Arctic's nftables rule drops that packet too, and the kernel then
-//! forgets the half-open connection. A client that gets the SYN-ACK after this point completes its handshake and is
-//! reset. A client that gets nothing sends its SYN again and is only delayed, so old SYN-ACKs and retransmissions are
-//! discarded.
+//! The kernel retransmits a SYN-ACK after one second. Unless the first one has been released, Arctic's nftables rule drops
+//! that packet too, and the kernel then forgets the half-open connection. A client that gets the SYN-ACK after this point
+//! completes its handshake and is reset. A client that gets nothing sends its SYN again and is only delayed, so old SYN-ACKs and
+//! retransmissions are discarded.
 //!
 //! The kernel gives held packets no timestamp. Their age is bounded by the last time at which the queue was empty.
 
@@ -13,8 +13,10 @@ use std::{net::SocketAddr, ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// The maximum age at which a held SYN-ACK may still be sent to the client. The kernel forgets the half-open connection
-/// after one second, and the client's ACK must arrive before then.
+/// after one second, and the agent may be interrupted between its check and the sending.
 pub(super) const SYNACK_LIFETIME: Duration = Duration::from_millis(800);
+/// How much older than its estimate a SYN-ACK may be. Together with its lifetime, this must stay below one second.
+const AGE_ERROR_MAX: Duration = Duration::from_millis(150);
 /// How often the agent polls the empty queue of held SYN-ACKs. Queued packets have no timestamp, so the last poll that
 /// found the queue empty gives the only bound on a SYN-ACK's age.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -56,7 +58,7 @@ impl Freshness {
         }
         self.seen.insert(key);
         let is_fresh = now - self.empty_at < SYNACK_LIFETIME && !self.suspect.contains(&now);
-        is_fresh.then(|| now.min(self.empty_at + POLL_INTERVAL))
+        is_fresh.then(|| now.min(self.empty_at + AGE_ERROR_MAX))
     }
 }
 
@@ -74,11 +76,18 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut freshness = Freshness::new(start);
         assert_eq!(freshness.admit(&from_port(1), at(100)), Some(at(100)));
-        assert_eq!(freshness.admit(&from_port(2), at(700)), Some(at(250)), "the agent was late");
+        assert_eq!(freshness.admit(&from_port(2), at(700)), Some(at(150)), "the agent was late");
         assert_eq!(freshness.admit(&from_port(3), at(800)), None);
         freshness.handle_empty(at(1000));
         assert_eq!([1, 3].map(|port| freshness.admit(&from_port(port), at(1100))), [None; 2]);
         assert_eq!(freshness.admit(&from_port(4), at(1100)), Some(at(1100)));
+    }
+
+    #[test]
+    fn a_synack_that_was_read_late_expires_before_the_kernel_forgets_its_connection() {
+        let start = Instant::now();
+        let made_at = Freshness::new(start).admit(&from_port(1), start + POLL_INTERVAL).unwrap();
+        assert!(made_at + SYNACK_LIFETIME <= start + RETRANSMITTED_AFTER.start);
     }
 
     #[test]

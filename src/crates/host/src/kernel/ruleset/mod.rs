@@ -68,6 +68,9 @@ pub const DECLINING_PRIORITY: u32 = 0xa7ce_0000;
 /// Arctic's TCP proxy. The duration is a whole number of jiffies at every kernel tick rate, so that it reads back from
 /// the kernel exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
+/// How long the kernel may repeat a SYN-ACK after it was first sent. This covers the repetitions after 1 s and 3 s, during which
+/// the server's connection still waits for the client.
+pub const RELEASED_FOR: Duration = Duration::from_millis(3200);
 pub const LOOPBACK: &str = "lo";
 
 /// The names of the sets in Arctic's nftables tables.
@@ -79,6 +82,7 @@ pub mod sets {
     pub(crate) const PEERS_V6: &str = "peers6";
     pub const DHCP: &str = "dhcp";
     pub const MARKS: &str = "marks";
+    pub const RELEASED: &str = "released";
     pub const VOUCHED_V4: &str = "vouched4";
     pub const VOUCHED_V6: &str = "vouched6";
     /// How the names of the sets with the results of trials begin.

@@ -74,6 +74,7 @@ impl Ruleset {
         table.set(sets::LIVENESS, Elements::Liveness);
         table.set(sets::NOT_FORWARDED, Elements::NotForwarded);
         table.set(sets::ICMP_ERRORS, Elements::IcmpErrors);
+        table.set(sets::RELEASED, Elements::Released);
         table.set(sets::MARKS, self.connection_marks());
         table.set(sets::PEERS_V4, Elements::PeersV4(peers(Family::V4)));
         table.set(sets::PEERS_V6, Elements::PeersV6(peers(Family::V6)));

@@ -231,15 +231,18 @@ impl Ruleset {
             let action = Action::MarkConnection { value, mask: bit | unused };
             rule([Match::Mark { value, mask: bit }], [action], "copy one bit of the fwmark to the connection")
         };
+        let copy_and_accept = if self.last_mark() == 1 {
+            let actions = [self.mark_connection(self.mask.service(1)), Action::Accept];
+            rules![rule([], actions, "give the connection the mark of the only service")]
+        } else {
+            rules![bits.clone().map(|bit| copy(bit, bit)), bits.map(|bit| copy(0, bit)), accept([], "")]
+        };
 
         rules![
             self.keep_as_packets(),
             accept([Match::Established, Match::NotOpening], "keep the service that the SYN has chosen"),
             self.forget_unlabelled(if self.tcp_device().is_some() { from_loopback() } else { Match::Forwarded }),
-            bits.clone().map(|bit| copy(bit, bit)),
-            // The one bit of an only service is always set.
-            (self.last_mark() > 1).then(|| bits.map(|bit| copy(0, bit))),
-            accept([], ""),
+            copy_and_accept,
         ]
     }
 

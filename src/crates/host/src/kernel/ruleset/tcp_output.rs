@@ -137,7 +137,7 @@ impl Ruleset {
             let mut is_held = vec![Match::Answering, Match::Family(family), Match::SourceNotLocal];
             is_held.extend(self.has_labels.then_some(Match::NoLabel(Label::Packets)));
             is_held.extend(self.answers_early.then_some(Match::NotVouched(family)));
-            is_held.push(Match::TransparentSocket);
+            is_held.extend([Match::TransparentSocket, Match::NotReleased]);
 
             rules![
                 rule(
@@ -152,6 +152,16 @@ impl Ruleset {
                 )),
             ]
         };
-        rules![self.count(Place::Answered, &[]), self.engine_answers.then(|| self.proxied_families().map(of_family))]
+        // The kernel forgets a half-open connection if it cannot repeat the SYN-ACK, and the client's ACK may be late or lost.
+        let note_released = rule(
+            [Match::Answering, Match::SourceNotLocal],
+            [Action::NoteReleased],
+            "let the kernel repeat a SYN-ACK that the client has been sent",
+        );
+
+        rules![
+            self.count(Place::Answered, &[]),
+            self.engine_answers.then(|| rules![self.proxied_families().map(of_family), note_released]),
+        ]
     }
 }

@@ -272,6 +272,7 @@ impl<'a> Walk<'a> {
             | Action::ForgetConnection(..)
             | Action::RestoreAddresses(_)
             | Action::RestorePorts
+            | Action::NoteReleased
             | Action::Vouch(_)
             | Action::RenewLiveness => {}
             Action::Sequence(_) => unreachable!("sequences are not nested"),
@@ -418,6 +419,7 @@ impl<'a> Walk<'a> {
             | Match::Related
             | Match::IcmpError
             | Match::Answering
+            | Match::NotReleased
             | Match::NotVouched(_) => false,
         }
     }

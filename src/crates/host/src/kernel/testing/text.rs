@@ -2,7 +2,7 @@
 
 use crate::kernel::{
     ANNOUNCED_FOR, Action, Chain, Covers, Elements, Family, FlowKey, Hook, JUDGED_FOR, Key, LIVENESS_TIMEOUT, Match,
-    Origin, PROBED_CLIENT_OFFSET, Rule, Set, Table, VOUCHED_FOR, onward_network, sets,
+    Origin, PROBED_CLIENT_OFFSET, RELEASED_FOR, Rule, Set, Table, VOUCHED_FOR, onward_network, sets,
 };
 use arctic_core::wire::ip::{TCP, UDP};
 use ipnet::IpNet;
@@ -36,6 +36,7 @@ fn set(Set { name, elements }: &Set) -> String {
     let address = |family: &Family| format!("{}_addr", nfproto(*family));
     let expiring = |key: String, after: Duration| (format!("{key}; timeout {}ms", after.as_millis()), vec![]);
 
+    let keyword = if *elements == Elements::Released { "typeof" } else { "type" };
     let (declaration, elements) = match elements {
         Elements::Liveness => (expiring("nf_proto".into(), LIVENESS_TIMEOUT).0, vec!["ipv4, ipv6".to_owned()]),
         Elements::Lease => (expiring("nf_proto".into(), crate::inline::LEASE).0, vec!["ipv4, ipv6".to_owned()]),
@@ -54,6 +55,7 @@ fn set(Set { name, elements }: &Set) -> String {
             (format!("{} . inet_proto . inet_service", address(&family)), sockets.collect())
         }
         Elements::Vouched(family) => expiring(format!("{} . inet_service . mark", address(family)), VOUCHED_FOR),
+        Elements::Released => expiring("tcp sequence".into(), RELEASED_FOR),
         Elements::Judged(family) => {
             expiring(format!("{0} . inet_service . {0} . inet_service", address(family)), JUDGED_FOR)
         }
@@ -91,7 +93,7 @@ fn set(Set { name, elements }: &Set) -> String {
     let kind = if declaration.contains(" : ") { "map" } else { "set" };
     let elements =
         if elements.is_empty() { String::new() } else { format!(" elements = {{ {} }};", elements.join(", ")) };
-    format!("  {kind} {name} {{ type {declaration};{elements} }}")
+    format!("  {kind} {name} {{ {keyword} {declaration};{elements} }}")
 }
 
 fn chain(chain: &Chain, is_in_output: bool) -> String {
@@ -207,6 +209,7 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::NotOpening => format!("{flags} != syn"),
         Match::Answering => format!("{flags} == syn | ack"),
         Match::Judged(family) => format!("{} @{}", both_ends(*family), sets::judged(*family)),
+        Match::NotReleased => format!("tcp sequence != @{}", sets::RELEASED),
         Match::NotVouched(family) => format!("{} != @{}", server(*family), sets::vouched(*family)),
         Match::Label(label) => format!("ct label {}", label.number()),
         Match::NoLabel(label) => format!("ct label & {0} != {0}", label.number()),
@@ -252,6 +255,7 @@ fn action(action: &Action, rule: &Rule) -> String {
             format!("{0} saddr set ct original {0} saddr {0} daddr set ct original {0} daddr", ip(*family))
         }
         Action::RestorePorts => "th sport set ct original proto-src th dport set ct original proto-dst".into(),
+        Action::NoteReleased => format!("add @{} {{ tcp sequence }}", sets::RELEASED),
         Action::Vouch(family) => format!("update @{} {{ {} }}", sets::vouched(*family), server(*family)),
         Action::RenewLiveness => "update @liveness { meta nfproto } update @liveness { meta nfproto | ipv6 }".into(),
         Action::FollowTftp => r#"ct helper set "tftp""#.into(),

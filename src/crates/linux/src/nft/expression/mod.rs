@@ -58,6 +58,7 @@ const CMP_NEQ: u32 = 1;
 const CMP_LT: u32 = 2;
 const CMP_LTE: u32 = 3;
 const CMP_GTE: u32 = 5;
+const DYNSET_ADD: u32 = 0;
 const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
 pub(crate) const NFT_JUMP: u32 = (-3i32).cast_unsigned();
@@ -339,10 +340,14 @@ impl Expressions {
 
     /// Adds the key in register 1 to a set, or renews its element. For a map, `value` is the register of the element's value.
     fn update_set(&mut self, set: &str, value: Option<u32>) {
+        self.change_set(DYNSET_UPDATE, set, value);
+    }
+
+    fn change_set(&mut self, operation: u32, set: &str, value: Option<u32>) {
         self.expression("dynset", |w| {
             w.be32(4, REG_1);
             value.into_iter().for_each(|register| w.be32(5, register));
-            w.be32(3, DYNSET_UPDATE);
+            w.be32(3, operation);
             w.string(1, set);
             w.be64(6, 0 /* the timeout of the set */);
             w.be32(9, 0);
@@ -484,6 +489,10 @@ impl Expressions {
             Match::Opening => self.tcp_flags(CMP_EQ, TCP_SYN),
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
+            Match::NotReleased => {
+                self.tcp_sequence();
+                self.lookup(sets::RELEASED, true);
+            }
             Match::NotVouched(family) => {
                 self.answering_for(*family);
                 self.lookup(sets::vouched(*family), true);
@@ -548,6 +557,10 @@ impl Expressions {
         let [port, mark] = self.key_address(family, SOURCE);
         self.payload(port, TRANSPORT_HEADER, 0, 2);
         self.connection(CT_MARK, mark);
+    }
+
+    fn tcp_sequence(&mut self) {
+        self.payload(REG_1, TRANSPORT_HEADER, 4, 4);
     }
 
     fn set_mark(&mut self, value: u32, mask: u32) {
@@ -655,6 +668,10 @@ impl Expressions {
             }
             Action::SetSource(family, origin) => self.set_address(*family, SOURCE, *origin),
             Action::ReturnToOpener(family) => self.set_address(*family, DEST, Origin::Connection),
+            Action::NoteReleased => {
+                self.tcp_sequence();
+                self.change_set(DYNSET_ADD, sets::RELEASED, None);
+            }
             Action::Vouch(family) => {
                 self.answering_for(*family);
                 self.update_set(sets::vouched(*family), None);
