@@ -3,8 +3,6 @@
 use super::{CMP_EQ, DEST, Expressions, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
 use arctic_host::kernel::Family;
 
-const DYNSET_DELETE: u32 = 2;
-
 impl Expressions {
     pub(super) fn transport_bytes(&mut self, protocol: u8, offset: u32, bytes: &[u8; 8]) {
         self.protocol(protocol);
@@ -67,13 +65,5 @@ impl Expressions {
     pub(super) fn forget_source(&mut self, family: Family, set: &str) {
         self.key_address(family, SOURCE);
         self.delete_from_set(set);
-    }
-
-    fn delete_from_set(&mut self, set: &str) {
-        self.expression("dynset", |w| {
-            w.be32(4, REG_1);
-            w.be32(3, DYNSET_DELETE);
-            w.string(1, set);
-        });
     }
 }

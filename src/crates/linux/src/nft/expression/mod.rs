@@ -1,6 +1,7 @@
 //! Encodes the expressions of nftables rules, in exactly the bytes that the kernel returns in a dump.
 
 mod connections;
+mod elements;
 mod inline;
 mod saving;
 mod trials;
@@ -58,8 +59,6 @@ const CMP_NEQ: u32 = 1;
 const CMP_LT: u32 = 2;
 const CMP_LTE: u32 = 3;
 const CMP_GTE: u32 = 5;
-const DYNSET_ADD: u32 = 0;
-const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
 pub(crate) const NFT_JUMP: u32 = (-3i32).cast_unsigned();
 const NFT_GOTO: u32 = (-4i32).cast_unsigned();
@@ -260,14 +259,6 @@ impl Expressions {
         });
     }
 
-    fn lookup(&mut self, set: &str, inverted: bool) {
-        self.expression("lookup", |w| {
-            w.string(1, set);
-            w.be32(2, REG_1);
-            w.be32(5, u32::from(inverted));
-        });
-    }
-
     fn immediate(&mut self, register: u32, value: &[u8]) {
         self.expression("immediate", |w| {
             w.be32(1, register);
@@ -325,32 +316,6 @@ impl Expressions {
             w.be32(6, u32::from(family == Family::V4));
             w.be32(7, if family == Family::V4 { IPV4_CHECKSUM_OFFSET } else { 0 });
             w.be32(8, 1 /* update the checksum of the transport header too */);
-        });
-    }
-
-    /// Looks up register 1 in a map, and loads the element's value into `register`.
-    fn look_up_in_map(&mut self, map: &str, register: u32) {
-        self.expression("lookup", |w| {
-            w.string(1, map);
-            w.be32(2, REG_1);
-            w.be32(3, register);
-            w.be32(5, 0);
-        });
-    }
-
-    /// Adds the key in register 1 to a set, or renews its element. For a map, `value` is the register of the element's value.
-    fn update_set(&mut self, set: &str, value: Option<u32>) {
-        self.change_set(DYNSET_UPDATE, set, value);
-    }
-
-    fn change_set(&mut self, operation: u32, set: &str, value: Option<u32>) {
-        self.expression("dynset", |w| {
-            w.be32(4, REG_1);
-            value.into_iter().for_each(|register| w.be32(5, register));
-            w.be32(3, operation);
-            w.string(1, set);
-            w.be64(6, 0 /* the timeout of the set */);
-            w.be32(9, 0);
         });
     }
 
@@ -670,7 +635,7 @@ impl Expressions {
             Action::ReturnToOpener(family) => self.set_address(*family, DEST, Origin::Connection),
             Action::NoteReleased => {
                 self.tcp_sequence();
-                self.change_set(DYNSET_ADD, sets::RELEASED, None);
+                self.add_to_set(sets::RELEASED);
             }
             Action::Vouch(family) => {
                 self.answering_for(*family);
