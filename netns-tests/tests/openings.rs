@@ -110,7 +110,9 @@ fn a_server_that_speaks_first_is_heard_although_the_ack_of_the_handshake_was_los
     let world = World::new("lost-ack", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let (client, everywhere) = (&world.sites.client, at(Ipv6Addr::UNSPECIFIED.into(), ORDERS_PORT));
-    let greet = |mut stream: &TcpStream| stream.write_all(b"hello");
+    // The address that the server sees shows that Arctic has carried the connection.
+    let greet =
+        |mut stream: &TcpStream| stream.write_all(stream.peer_addr()?.ip().to_canonical().to_string().as_bytes());
     let _service = TcpService::start(&world.sites.server, everywhere, greet).unwrap();
 
     for server in [SERVER, SERVER_V6] {
@@ -121,7 +123,7 @@ fn a_server_that_speaks_first_is_heard_although_the_ack_of_the_handshake_was_los
 
         let mut stream = client.run(|| TcpStream::connect_timeout(&at(server, ORDERS_PORT), DEADLINE)).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        assert_eq!(io::read_to_string(&mut stream).unwrap(), "hello");
+        assert_eq!(io::read_to_string(&mut stream).unwrap(), exit_towards(server).to_string());
         assert!(client.sh("nft list table inet lossy && nft delete table inet lossy").unwrap().contains("packets 1 "));
     }
 }
