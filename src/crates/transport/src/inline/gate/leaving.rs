@@ -310,7 +310,7 @@ impl Gate {
         self.effects.push(Effect::Unproven(flow));
     }
 
-    /// Gives the wire the flows that are being tested with the addresses that `is_lost` names.
+    /// Gives the wire the flows that are being tested with the addresses that `is_lost` names, until those return.
     pub fn abandon_tests(&mut self, is_lost: impl Fn(std::net::IpAddr) -> bool) {
         let tested = Vec::from_iter(self.timers.iter().map(|(_, flow)| *flow).filter(|flow| is_lost(flow.remote.ip())));
         for flow in tested {
@@ -322,6 +322,16 @@ impl Gate {
                 (entry.way, entry.tested_at) = (Way::Session, None);
             }
         }
+
+        // Without its entry, such a connection is treated like any other that begins during the outage.
+        self.flows.retain(|flow, entry| {
+            let is_untested = flow.protocol == TCP && entry.way == Way::Wire && !entry.tcp.is_open && !entry.is_missed;
+            let is_forgotten = is_untested && is_lost(flow.remote.ip());
+            if is_forgotten {
+                self.kept_bytes -= entry.kept_bytes();
+            }
+            !is_forgotten
+        });
     }
 
     /// Handles what the peer says about a flow. `round_trip` is that of the session.

@@ -206,6 +206,49 @@ fn a_flow_counts_as_blocked_only_if_the_peer_has_missed_its_probes() {
     }
 }
 
+#[test]
+fn a_syn_whose_test_met_an_outage_is_tested_again_afterwards() {
+    for noticed_after in [SECOND, 10 * SECOND] {
+        let mut pair = Pair::new([true; 2]);
+        pair.send(CLIENT, &segment(CLIENT, true, false));
+        pair.in_flight.clear();
+        pair.now = pair.now + noticed_after;
+        pair.gates[CLIENT].handle_timeout(pair.now);
+        pair.gates[CLIENT].abandon_tests(|_| true);
+        pair.run(SECOND);
+        assert_eq!(pair.released, [1, 0]);
+
+        assert_eq!(pair.send(CLIENT, &segment(CLIENT, true, false)), Way::Session);
+        pair.run(SECOND);
+        assert_eq!((pair.delivered, pair.released), ([0, 1], [1, 0]));
+    }
+}
+
+#[test]
+fn a_connection_that_opened_by_the_wire_as_an_outage_began_is_carried_afterwards() {
+    let mut pair = Pair::new([true; 2]);
+    pair.send(CLIENT, &segment(CLIENT, true, false));
+    pair.in_flight.retain(|(.., message)| matches!(message, Message::Probe(_)));
+    pair.run(DELAY);
+    pair.gates.iter_mut().for_each(|gate| gate.abandon_tests(|_| true));
+    pair.run(SECOND);
+
+    for from in [CLIENT, SERVER, CLIENT, SERVER] {
+        pair.send(from, &segment(from, false, true));
+        pair.run(SECOND);
+    }
+    assert_eq!((pair.delivered, pair.released), ([2, 2], [1, 0]));
+}
+
+#[test]
+fn a_syn_that_the_wire_has_stopped_stays_there_after_an_outage() {
+    let mut pair = Pair::new([false, true]);
+    pair.send(CLIENT, &segment(CLIENT, true, false));
+    pair.run(SECOND);
+    pair.gates[CLIENT].abandon_tests(|_| true);
+    assert_eq!(pair.send(CLIENT, &segment(CLIENT, true, false)), Way::Wire);
+}
+
 // accepts: 127-4
 #[test]
 fn replies_to_the_wire_get_no_probe_unless_the_flow_is_the_peers() {
