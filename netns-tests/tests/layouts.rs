@@ -3,10 +3,12 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use crate::inline::assert_echoes;
 use netns_tests::company::{Company, address, up};
 use netns_tests::house::{House, Mirror, PORT, SERVER, WEB, check_route_findings, sources, wait_for_source};
 use netns_tests::lab::Host;
 use netns_tests::recipe::{Reader, Recipe, Way};
+use netns_tests::service::TcpService;
 use netns_tests::topology::at;
 use netns_tests::world::{ATTEMPT, DEADLINE, PRODUCT, SHORT, wait};
 
@@ -77,8 +79,8 @@ fn a_stateful_router_before_a_gateway_with_one_interface_is_reported_and_a_route
     wait("the finding is gone", DEADLINE, || check_route_findings(&cli, &[]));
 }
 
-/// Builds a server with the address 172.16.n.2. Its provider does not send packets for `public` back to it.
-fn cloud_server(company: &mut Company, name: &str, n: u8, public: &str) -> Host {
+/// Builds a server with the address 172.16.n.2, and its provider's NAT, which does not send packets for `public` back to it.
+fn cloud_server(company: &mut Company, name: &str, n: u8, public: &str) -> [Host; 2] {
     let [server, edge] = [name, &format!("edge{n}")].map(|name| company.lab.host(name).unwrap());
     company.lab.veth(&server, &edge, &[&format!("172.16.{n}.2/24")], &[&format!("172.16.{n}.1/24")]).unwrap();
     server.route("default", &format!("172.16.{n}.1")).unwrap();
@@ -92,15 +94,57 @@ fn cloud_server(company: &mut Company, name: &str, n: u8, public: &str) -> Host 
         }}'"
     ))
     .unwrap();
-    server
+    [server, edge]
+}
+
+#[test]
+fn a_reloaded_agent_tells_its_peers_idle_connections_from_those_of_another_machine_behind_that_nat() {
+    require!(PRODUCT);
+    let mut company = Company::new("shared").unwrap();
+    let [london, _] = cloud_server(&mut company, "london", 1, "198.51.100.10");
+    let [tokyo, edge] = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
+    let other = company.lab.host("other").unwrap();
+    company.lab.veth(&other, &edge, &["172.16.3.2/24"], &["172.16.3.1/24"]).unwrap();
+    other.route("default", "172.16.3.1").unwrap();
+    edge.sh("nft insert rule ip nat in iifname to-internet tcp dport 7001 dnat to 172.16.3.2").unwrap();
+
+    let _echoes = [(&tokyo, "172.16.2.2:7000"), (&other, "172.16.3.2:7001")]
+        .map(|(host, address)| TcpService::echo(host, address.parse().unwrap()).unwrap());
+    let connect = |port: u16| {
+        let stream = london.run(move || TcpStream::connect(("203.0.113.20", port))).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        assert_echoes(&stream);
+        stream
+    };
+    let to_other = connect(7001);
+
+    let [(mut agent, cli), (_tokyo, tokyo_cli)] = [&london, &tokyo].map(|host| company.start_agent(host).unwrap());
+    let recipe = Recipe::under(include_str!("../../docs/guide/two-servers.md"), "Behind 1:1 NAT");
+    Reader::new(&company.lab).follow(recipe, &[&cli, &tokyo_cli]).unwrap();
+    cli.ok(&["sites", "update", "--carry-near"]).unwrap();
+
+    // From now on, only Arctic can carry the traffic of the mirror and the segments of the peer's echo.
+    let closed = format!(
+        "type filter hook forward priority 0
+        tcp dport {{ {PORT}, 7000 }} tcp flags & syn == 0 drop; udp dport {PORT} udp length > 8 reject"
+    );
+    company.internet.sh(&format!("nft 'table ip closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
+    let _mirror = Mirror::start(&tokyo, "172.16.2.2").unwrap();
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    let to_peer = connect(7000);
+
+    agent.reload().unwrap().process().wait(DEADLINE).unwrap().expect("the old process ends");
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    assert_echoes(&to_peer);
+    assert_echoes(&to_other);
 }
 
 #[test]
 fn a_cloud_server_behind_nat_is_reached_through_arctic_at_both_of_its_addresses() {
     require!(PRODUCT);
     let mut company = Company::new("cloud").unwrap();
-    let london = cloud_server(&mut company, "london", 1, "198.51.100.10");
-    let tokyo = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
+    let [london, _] = cloud_server(&mut company, "london", 1, "198.51.100.10");
+    let [tokyo, _] = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
     let _mirror = Mirror::start(&tokyo, "172.16.2.2").unwrap();
     wait_for_source(&london, "203.0.113.20", "198.51.100.10");
     // From now on, only probes and what Arctic carries can reach the mirror's port.

@@ -188,8 +188,8 @@ impl Wire for FakeWire {
         state.plan.taken.iter().map(|(_, remote)| *remote).filter(|_| state.is_leased()).collect()
     }
 
-    fn inherited_flows(&self) -> BTreeSet<Flow> {
-        BTreeSet::new()
+    fn inherited_flows(&self) -> Option<BTreeSet<Flow>> {
+        None
     }
 
     fn used(&self) -> BTreeSet<IpAddr> {

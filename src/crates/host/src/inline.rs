@@ -52,7 +52,8 @@ pub trait Wire: Send + Sync {
     /// Returns the remote addresses whose packets the previous process of a reload has been capturing.
     fn inherited(&self) -> BTreeSet<IpAddr>;
     /// Returns the UDP flows of which that process has recently captured a packet, and the TCP connections that it has kept.
-    fn inherited_flows(&self) -> BTreeSet<Flow>;
+    /// Returns `None` if it has left no record of them, as a process of 0.7.0 does.
+    fn inherited_flows(&self) -> Option<BTreeSet<Flow>>;
     /// Returns the offered addresses to which programs have just sent, whether they are taken or not.
     fn used(&self) -> BTreeSet<IpAddr>;
     /// Returns the connections for which an agent has acknowledged bytes that it has not delivered.

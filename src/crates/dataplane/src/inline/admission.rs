@@ -121,7 +121,7 @@ impl Running {
         if remote.is_behind_nat && standing == Standing::Carried {
             self.follow_reply(out, subject);
         }
-        let adopts = self.is_reload || (offered == source && !remote.is_behind_nat);
+        let adopts = offered == source && !remote.is_behind_nat;
         let (now, outlook) = (out.now, Outlook { standing, adopts, round_trip: remote.round_trip });
         self.with_gate(out, |gate| gate.handle_leaving(now, subject, captured, outlook))
     }

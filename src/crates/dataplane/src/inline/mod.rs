@@ -87,8 +87,6 @@ struct Running {
     gate_timer: Notify,
     /// Held from reading a probe until the gate knows it, so that no other thread reports it as missing meanwhile.
     probe_reader: Mutex<()>,
-    /// Whether an older process has handed over, whose connections this one has not seen.
-    is_reload: bool,
     packets: Mutex<Packets>,
 }
 
@@ -181,12 +179,11 @@ impl Inline {
         let (admit, admitted) = mpsc::unbounded_channel();
         let mut admission = Admission::default();
         let inherited = is_reload.then(|| {
-            admission.gate.follow_reload(self.source.sessions.now());
-            let mut addresses = wire.inherited();
-            for flow in wire.inherited_flows() {
-                admission.gate.inherit(self.source.sessions.now(), flow);
-                addresses.extend((flow.protocol == arctic_core::wire::ip::TCP).then_some(flow.remote.ip()));
-            }
+            let (mut addresses, flows) = (wire.inherited(), wire.inherited_flows());
+            admission.gate.follow_reload(self.source.sessions.now(), flows.as_ref());
+
+            let connections = flows.iter().flatten().filter(|flow| flow.protocol == arctic_core::wire::ip::TCP);
+            addresses.extend(connections.map(|flow| flow.remote.ip()));
             addresses
         });
         let running = Arc::new(Running {
@@ -203,7 +200,6 @@ impl Inline {
             admission: Mutex::new(admission),
             gate_timer: Notify::new(),
             probe_reader: Mutex::default(),
-            is_reload,
             packets: Mutex::new(Packets::new(admit)),
             wire,
         });

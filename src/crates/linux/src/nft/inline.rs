@@ -1,8 +1,8 @@
 //! Writes and reads the table of an inline server.
 
 use super::{
-    Batch, DELCHAIN, DELRULE, DELSETELEM, DELTABLE, FAMILY_INET, GETSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM,
-    add_contents, add_objects,
+    Batch, DELCHAIN, DELRULE, DELSETELEM, DELTABLE, FAMILY_INET, GETSET, GETSETELEM, NEWTABLE, NFGENMSG_BYTES,
+    SUBSYSTEM, add_contents, add_objects,
     content::{dump, field},
     has_chain, remove_table,
 };
@@ -130,12 +130,19 @@ pub(crate) fn read_held(netlink: &Netlink) -> Result<BTreeSet<TcpEnds>, KernelEr
 }
 
 /// Reads the UDP flows that may get replies, and the TCP connections that are carried although their addresses are not.
-pub(crate) fn read_flows(netlink: &Netlink) -> Result<BTreeSet<Flow>, KernelError> {
+/// Returns `None` if the table has no sets for them.
+pub(crate) fn read_flows(netlink: &Netlink) -> Result<Option<BTreeSet<Flow>>, KernelError> {
+    let sets = dump(netlink, GETSET, FAMILY_INET, |w| w.string(1, TABLE))?;
+    if !sets.iter().filter_map(|set| field(set, 2)).any(|name| text(name) == names(Family::V4).kept) {
+        return Ok(None);
+    }
+
     let sending = read_connections(netlink, Family::BOTH.map(|family| names(family).sending))?;
     let kept = read_connections(netlink, Family::BOTH.map(|family| names(family).kept))?;
 
     let datagrams = sending.into_iter().map(|[local, remote]| Flow { protocol: ip::UDP, local, remote });
-    Ok(datagrams.chain(kept.into_iter().map(|[remote, local]| Flow { protocol: ip::TCP, local, remote })).collect())
+    let connections = kept.into_iter().map(|[remote, local]| Flow { protocol: ip::TCP, local, remote });
+    Ok(Some(datagrams.chain(connections).collect()))
 }
 
 pub(crate) fn is_held(netlink: &Netlink, ends: TcpEnds) -> Result<bool, KernelError> {

@@ -191,7 +191,7 @@ impl Wire for LinuxWire {
         })
     }
 
-    fn inherited_flows(&self) -> BTreeSet<Flow> {
+    fn inherited_flows(&self) -> Option<BTreeSet<Flow>> {
         nft::inline::read_flows(&lock(&self.pins)).inspect_err(|e| tracing::debug!("{e}")).unwrap_or_default()
     }
 

@@ -132,12 +132,12 @@ impl Gate {
 
     fn send_segment(&mut self, now: Mono, flow: Flow, flags: u8, captured: Captured<'_>, outlook: Outlook) -> Way {
         let unseen = match outlook.standing {
-            Standing::Carried if outlook.adopts => Way::Session,
+            Standing::Carried if outlook.adopts || self.lacks_record => Way::Session,
             Standing::Carried => Way::Undecided,
             _ => Way::Wire,
         };
         // Nothing takes the wire in a reload, and a reset may answer a stray segment.
-        let is_adopted = !self.flows.contains_key(&flow) && self.reloaded_at.is_none() && flags & RST == 0;
+        let is_adopted = !self.flows.contains_key(&flow) && !self.lacks_record && flags & RST == 0;
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else {
             return if unseen == Way::Session { Way::Session } else { Way::Wire };
         };

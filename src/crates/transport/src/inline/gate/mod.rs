@@ -103,6 +103,8 @@ pub struct Gate {
     /// The flow of the last first fragment that has left. The others follow it at once.
     fragmented: Option<Flow>,
     reloaded_at: Option<Mono>,
+    /// Whether the previous process has left no record of its connections, so that any unseen one may be carried already.
+    lacks_record: bool,
     pub effects: Vec<Effect>,
 }
 
@@ -237,8 +239,14 @@ impl Gate {
         Some(entry)
     }
 
+    /// Notes that this process has replaced another, which has been carrying `flows` if it has left a record of them.
+    pub fn follow_reload(&mut self, now: Mono, flows: Option<&BTreeSet<Flow>>) {
+        (self.reloaded_at, self.lacks_record) = (Some(now), flows.is_none());
+        flows.into_iter().flatten().for_each(|flow| self.inherit(now, *flow));
+    }
+
     /// Goes on carrying a flow of the previous process of a reload, and lets its replies pass.
-    pub fn inherit(&mut self, now: Mono, flow: Flow) {
+    fn inherit(&mut self, now: Mono, flow: Flow) {
         if let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) {
             (entry.is_own, entry.has_passed, entry.sent_at) = (true, true, Some(now));
             entry.tcp.is_open = flow.protocol == TCP;

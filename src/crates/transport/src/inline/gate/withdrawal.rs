@@ -15,11 +15,6 @@ use std::{net::IpAddr, time::Duration};
 const SYN_REMEMBERED_FOR: Duration = Duration::from_secs(180);
 
 impl Gate {
-    /// Notes that this process has replaced another, whose connections may be young.
-    pub fn follow_reload(&mut self, now: Mono) {
-        self.reloaded_at = Some(now);
-    }
-
     /// Withdraws all probes of a flow that have arrived so far. A later one has passed NAT after this, and needs its own withdrawal.
     pub fn withdraw_probe(&mut self, now: Mono, flow: Flow) {
         withdrawal_of(flow, 0).into_iter().for_each(|withdrawal| _ = self.send_probe(now, withdrawal));
