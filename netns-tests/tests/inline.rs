@@ -3,12 +3,14 @@
 use crate::leaks::pass;
 use crate::two_servers::{IPV4, IPV6, NAMES, wait_until_each_sees_the_other};
 use anyhow::ensure;
+use arctic_core::wire::inline::PROBE_ID;
 use arctic_host::kernel::MarkMask;
+use netns_tests::datagram::ask_udp;
 use netns_tests::deadline::{ATTEMPT, DEADLINE, eventually, wait};
 use netns_tests::house::{Mirror, PORT, wait_for_source};
 use netns_tests::lab::Host;
 use netns_tests::recipe::Way;
-use netns_tests::service::TcpService;
+use netns_tests::service::{TcpService, seen_from_within};
 use netns_tests::world::PRODUCT;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -198,6 +200,43 @@ fn traffic_takes_the_wire_while_an_agent_hangs_and_a_stop_leaves_nothing_behind(
     assert_eq!(traffic_control(&tokyo), before);
     let state = tokyo.kernel_state().unwrap();
     assert!(!state.contains("arctic_inline") && !state.contains("arctic-w"), "{state}");
+}
+
+/// Returns near servers, whose traffic stays on the wire. `marker` then gives the mirror's requests the number of a probe.
+fn near_pair_with_lookalikes(marker: impl FnOnce(&Way) -> Host, hook: &str) -> Way {
+    let mut way = Way::two_servers(false).unwrap();
+    way.type_in("london", "arctic up --name london --inline").unwrap();
+    way.type_in("tokyo", "arctic up --name tokyo --inline --join INVITATION").unwrap();
+    NAMES.iter().for_each(|name| wait_for_output(&way, name, &["sites", "list"], " is near"));
+
+    let rules = format!("th dport {PORT} ip id set {PROBE_ID}; th dport {PORT} ip6 flowlabel set {PROBE_ID}");
+    let table = format!("table inet alike {{ chain mark_all {{ type filter hook {hook} priority 0; {rules}; }}; }}");
+    marker(&way).sh(&format!("nft '{table}'")).unwrap();
+    way
+}
+
+#[test]
+fn a_programs_packets_that_have_the_number_of_a_probe_pass_the_wire() {
+    require!(PRODUCT);
+    let way = near_pair_with_lookalikes(|way| host(way, "london"), "output");
+    for [from, to] in [IPV4, IPV6] {
+        let _mirror = Mirror::start(&host(&way, "tokyo"), to).unwrap();
+        let (london, mirror) = (host(&way, "london"), SocketAddr::new(to.parse().unwrap(), PORT));
+        assert_eq!(ask_udp(&london, mirror, b"", DEADLINE).unwrap().to_string(), from);
+        assert_eq!(seen_from_within(&london, mirror, DEADLINE).unwrap().to_string(), from);
+    }
+}
+
+#[test]
+fn a_datagram_with_a_payload_is_never_taken_for_a_probe() {
+    require!(PRODUCT);
+    let way = near_pair_with_lookalikes(|way| way.internet().clone(), "forward");
+    way.shell("tokyo").ok(&["down"]).unwrap();
+    for [from, to] in [IPV4, IPV6] {
+        let _mirror = Mirror::start(&host(&way, "tokyo"), to).unwrap();
+        let mirror = SocketAddr::new(to.parse().unwrap(), PORT);
+        assert_eq!(ask_udp(&host(&way, "london"), mirror, b"x", DEADLINE).unwrap().to_string(), from);
+    }
 }
 
 // accepts: 116-4

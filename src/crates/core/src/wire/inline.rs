@@ -32,6 +32,8 @@ const LARGE_CHALLENGE_BYTES: usize = 1232;
 pub const PROBE_ID: u16 = 0xac71;
 /// A probe other than a SYN has at most this many bytes after its IP header.
 pub const SHORT_PROBE_BYTES: usize = 20;
+/// One of another protocol than TCP has this many, which is the header of UDP or of an echo request.
+pub const DATAGRAM_PROBE_BYTES: usize = 8;
 
 pub type Nonce = [u8; 16];
 

@@ -531,6 +531,8 @@ pub enum Action {
     RenewDest(Family, String),
     RenewSource(Family, String),
     ForgetSource(Family, String),
+    /// Replaces the identification of IPv4, or the last 16 bits of the flow label of IPv6.
+    Identify(Family, u16),
     /// Adds the packet's addresses and ports to the named set, or renews their element.
     NoteConnection(Family, String),
     ForgetConnection(Family, String),

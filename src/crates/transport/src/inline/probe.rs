@@ -8,7 +8,7 @@ use crate::iptun::{
     packet::{Header, Part, Role},
 };
 use arctic_core::wire::{
-    inline::{Flow, PROBE_ID, SHORT_PROBE_BYTES},
+    inline::{DATAGRAM_PROBE_BYTES, Flow, PROBE_ID, SHORT_PROBE_BYTES},
     ip::{ICMP, ICMP_V6, TCP, UDP, checksum, fold, sum_of},
 };
 use std::net::SocketAddr;
@@ -16,8 +16,6 @@ use std::net::SocketAddr;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
 const TCP_HEADER_BYTES: usize = 20;
-/// The header of UDP, or of an echo request.
-const DATAGRAM_HEADER_BYTES: usize = 8;
 const PORTS_BYTES: usize = 4;
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 const HOP_LIMIT: u8 = 64;
@@ -181,14 +179,14 @@ fn transport_of_probe(transport: &[u8], protocol: u8) -> Vec<u8> {
     }
 
     let kept = match protocol {
-        ICMP | ICMP_V6 => DATAGRAM_HEADER_BYTES,
+        ICMP | ICMP_V6 => DATAGRAM_PROBE_BYTES,
         // These bytes hold the ports, the version of GRE, or the SPI of ESP.
         _ => PORTS_BYTES,
     };
     let mut head = transport[..kept.min(transport.len())].to_vec();
-    head.resize(DATAGRAM_HEADER_BYTES, 0);
+    head.resize(DATAGRAM_PROBE_BYTES, 0);
     if protocol == UDP {
-        head[5] = DATAGRAM_HEADER_BYTES as u8;
+        head[5] = DATAGRAM_PROBE_BYTES as u8;
     }
     head
 }

@@ -5,7 +5,7 @@ mod offloaded;
 use super::{Action, Chain, ChainKind, Elements, Family, Hook, MarkMask, Match, PeerSocket, Rule, Set, Table, sets};
 use crate::inline::{LEASE, WirePlan};
 use arctic_core::wire::{
-    inline::{CAPTURE_PROBE, PROBE_ID, Pin, SHORT_PROBE_BYTES, lease_password},
+    inline::{CAPTURE_PROBE, DATAGRAM_PROBE_BYTES, PROBE_ID, Pin, SHORT_PROBE_BYTES, lease_password},
     ip::{TCP, UDP},
 };
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -36,6 +36,8 @@ const SENDING_FOR: Duration = Duration::from_secs(180);
 
 /// The sets of one address family.
 pub struct SetNames {
+    /// The local addresses that this server offers.
+    own: String,
     /// The addresses that the peers offer.
     offered: String,
     /// Those of them to which programs have just sent.
@@ -77,11 +79,12 @@ fn carries_at_most(family: Family, bytes: usize) -> Match {
 }
 
 pub fn names(family: Family) -> SetNames {
-    let [offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept] = [
-        "offered", "used", "plain", "carried", "taken", "sending", "arrived", "pinned", "busy", "held", "wire", "kept",
+    let [own, offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept] = [
+        "own", "offered", "used", "plain", "carried", "taken", "sending", "arrived", "pinned", "busy", "held", "wire",
+        "kept",
     ]
     .map(|name| name_in(family, name));
-    SetNames { offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept }
+    SetNames { own, offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept }
 }
 
 /// Returns whether a set keeps its elements when the table gets a new plan.
@@ -121,14 +124,31 @@ fn is_in(family: Family, set: &str, is_reversed: bool) -> [Match; 2] {
     [Match::Protocol(TCP), Match::ConnectionIn { family, set: set.to_owned(), is_reversed }]
 }
 
-/// Returns the rules that give the agent the peers' probes, which neither conntrack nor a program may see.
-fn swallow_probes(family: Family) -> [Rule; 2] {
-    let (is_probe, purpose) = (Match::Identified(family, PROBE_ID), "pass a probe to the agent");
-    let swallow = Action::Sequence(vec![Action::Report { group: PROBES_GROUP }, Action::Drop]);
+/// Returns the conditions of each kind of packet that counts as a probe.
+fn probe_shapes(family: Family) -> [Vec<Match>; 3] {
+    let has_id = Match::Identified(family, PROBE_ID);
     [
-        Rule::new([is_probe.clone(), Match::Opening], swallow.clone(), purpose),
-        Rule::new([is_probe, carries_at_most(family, SHORT_PROBE_BYTES)], swallow, purpose),
+        vec![has_id.clone(), Match::Opening],
+        vec![has_id.clone(), Match::Protocol(TCP), carries_at_most(family, SHORT_PROBE_BYTES)],
+        vec![has_id, carries_at_most(family, DATAGRAM_PROBE_BYTES)],
     ]
+}
+
+/// Returns the rules that give the agent the peers' probes, which neither conntrack nor a program may see.
+fn swallow_probes(family: Family) -> [Rule; 3] {
+    let swallow = Action::Sequence(vec![Action::Report { group: PROBES_GROUP }, Action::Drop]);
+    let comment = "pass a probe to the agent";
+    probe_shapes(family).map(|matches| Rule { matches, action: swallow.clone(), comment: comment.to_owned() })
+}
+
+/// Returns the rules for a program's packet that has the number of a probe by chance. The agent's probes pass no chain, and those
+/// of a guest's own agent have another source.
+fn renumber_lookalikes(family: Family) -> [Rule; 3] {
+    let comment = "keep the peer from taking the packet for a probe";
+    probe_shapes(family).map(|mut matches| {
+        matches.push(Match::SourceIn(family, names(family).own));
+        Rule { matches, action: Action::Identify(family, !PROBE_ID), comment: comment.to_owned() }
+    })
 }
 
 /// Returns the rules that keep the set of the connections on the wire up to date.
@@ -190,14 +210,17 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn sets(&self, family: Family) -> [Set; 13] {
-        let SetNames { offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept } =
+    fn sets(&self, family: Family) -> [Set; 14] {
+        let SetNames { own, offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept } =
             names(family);
+        let local = self.plan.own.iter().map(|own| own.local).filter(|address| Family::of(*address) == family);
+        let local = Vec::from_iter(BTreeSet::from_iter(local));
         let remote = Vec::from_iter(self.plan.remote.iter().copied().filter(|address| Family::of(*address) == family));
         let pairs = self.plan.taken.iter().copied().filter(|(local, _)| Family::of(*local) == family);
         let ports = self.plan.peer_ports.iter().filter(|(_, at)| Family::of(at.ip()) == family);
         let ports = ports.map(|&(protocol, at)| PeerSocket { ip: at.ip(), protocol, port: at.port() }).collect();
         [
+            Set::new(&own, Elements::Addresses { family, addresses: local, timeout: Duration::ZERO }),
             Set::new(&offered, Elements::Addresses { family, addresses: remote, timeout: Duration::ZERO }),
             Set::new(&used, Elements::Addresses { family, addresses: vec![], timeout: USED_FOR }),
             Set::new(&plain, Elements::Addresses { family, addresses: vec![], timeout: PLAIN_FOR }),
@@ -228,9 +251,9 @@ impl Draft<'_> {
     /// Returns the rule that spares the traffic with a neighbour on the wire all further rules.
     ///
     /// Instructions and capture probes are too short for it. Behind NAT, `note_arrival` must see all UDP.
-    fn skip_plain(&self, family: Family, is_plain: impl IntoIterator<Item = Match>) -> Rule {
-        let mut matches = Vec::from_iter(is_plain);
-        matches.push(Match::LongerThan(packet_bytes(family, TCP_HEADER_BYTES)));
+    fn skip_plain(&self, family: Family, is_plain: Match) -> Rule {
+        let is_long = Match::LongerThan(packet_bytes(family, TCP_HEADER_BYTES));
+        let mut matches = vec![is_plain, Match::NotIdentified(family, PROBE_ID), is_long];
         matches.extend(self.plan.has_remote_behind_nat.then_some(Match::ProtocolIsNot(UDP)));
         Rule { matches, action: Action::Accept, comment: "skip the traffic that stays on the wire".to_owned() }
     }
@@ -259,7 +282,7 @@ impl Draft<'_> {
             Vec::from_iter(self.interfaces().into_iter().map(|interface| self.forget_inner_mark(interface)));
         for family in Family::BOTH {
             let SetNames { offered, plain, .. } = names(family);
-            rules.push(self.skip_plain(family, [Match::DestIn(family, plain)]));
+            rules.push(self.skip_plain(family, Match::DestIn(family, plain)));
             rules.extend(self.interfaces().into_iter().map(|interface| {
                 Rule::new(
                     [Match::DestIn(family, offered.clone()), Match::LeavesBy(interface.to_owned())],
@@ -278,6 +301,7 @@ impl Draft<'_> {
             self.capture(),
             "return the agent's capture probe",
         )];
+        rules.extend(renumber_lookalikes(family));
         rules.extend(self.exemptions(family));
 
         let note_use = Action::RenewDest(family, names(family).used);
@@ -346,9 +370,7 @@ impl Draft<'_> {
         for family in Family::BOTH {
             let SetNames { offered, plain, .. } = names(family);
             let examine = Action::goto(&name_in(family, "from_peer"));
-            rules.push(
-                self.skip_plain(family, [Match::SourceIn(family, plain), Match::NotIdentified(family, PROBE_ID)]),
-            );
+            rules.push(self.skip_plain(family, Match::SourceIn(family, plain)));
             rules.push(Rule::new([Match::SourceIn(family, offered)], examine, "examine a packet of an inline server"));
         }
         Chain::base(ARRIVING, ChainKind::Filter, Hook::Prerouting, FIRST, rules)

@@ -268,6 +268,7 @@ impl<'a> Walk<'a> {
             | Action::RenewDest(..)
             | Action::RenewSource(..)
             | Action::ForgetSource(..)
+            | Action::Identify(..)
             | Action::NoteConnection(..)
             | Action::ForgetConnection(..)
             | Action::RestoreAddresses(_)

@@ -247,6 +247,8 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::NoteJudged(family) => format!("update @{} {{ {} }}", sets::judged(*family), both_ends(*family)),
         Action::RenewDest(family, set) => format!("update @{set} {{ {} daddr }}", ip(*family)),
         Action::RenewSource(family, set) => format!("update @{set} {{ {} saddr }}", ip(*family)),
+        Action::Identify(Family::V4, id) => format!("ip id set {id}"),
+        Action::Identify(Family::V6, id) => format!("@nh,16,16 set {id:#x}"),
         Action::ForgetSource(family, set) => format!("delete @{set} {{ {} saddr }}", ip(*family)),
         Action::NoteConnection(family, set) => format!("update @{set} {{ {} }}", both_ends(*family)),
         Action::ForgetConnection(family, set) => format!("delete @{set} {{ {} }}", both_ends(*family)),

@@ -1,6 +1,6 @@
 //! The expressions that only the table of an inline server needs.
 
-use super::{CMP_EQ, DEST, Expressions, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
+use super::{CMP_EQ, DEST, Expressions, IPV4_CHECKSUM_OFFSET, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
 use arctic_host::kernel::Family;
 
 impl Expressions {
@@ -21,6 +21,22 @@ impl Expressions {
             self.mask(&[0x0f, 0xff, 0xff], &[0; 3]);
             self.compare(operator, &[0, high, low]);
         }
+    }
+
+    pub(super) fn identify(&mut self, family: Family, id: u16) {
+        let is_v4 = family == Family::V4;
+        self.family(family);
+        self.immediate(REG_1, &id.to_be_bytes());
+        self.expression("payload", |w| {
+            w.be32(5, REG_1);
+            w.be32(2, NETWORK_HEADER);
+            w.be32(3, if is_v4 { 4 } else { 2 });
+            w.be32(4, 2);
+            // Only IPv4 has a header checksum, and that of the transport header does not cover this field.
+            w.be32(6, u32::from(is_v4));
+            w.be32(7, if is_v4 { IPV4_CHECKSUM_OFFSET } else { 0 });
+            w.be32(8, 0);
+        });
     }
 
     /// Looks up the source and the destination together.

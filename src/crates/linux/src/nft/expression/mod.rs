@@ -584,6 +584,7 @@ impl Expressions {
             Action::NoteConnection(family, set) => self.note_connection(*family, set),
             Action::ForgetConnection(family, set) => self.forget_connection(*family, set),
             Action::RenewDest(family, set) => self.renew_dest(*family, set),
+            Action::Identify(family, id) => self.identify(*family, *id),
             Action::ForgetSource(family, set) => self.forget_source(*family, set),
             Action::RenewSource(family, set) => self.renew_source(*family, set),
             Action::NoteFlow(key, set) => self.note_flow(*key, set),
