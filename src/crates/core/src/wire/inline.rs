@@ -30,7 +30,7 @@ const LARGE_CHALLENGE_BYTES: usize = 1232;
 
 /// The identification of an IPv4 probe, and the flow label of an IPv6 one.
 pub const PROBE_ID: u16 = 0xac71;
-/// A probe other than a SYN has at most this many bytes after its IP header.
+/// A probe of TCP other than a SYN has this many bytes after its IP header.
 pub const SHORT_PROBE_BYTES: usize = 20;
 /// One of another protocol than TCP has this many, which is the header of UDP or of an echo request.
 pub const DATAGRAM_PROBE_BYTES: usize = 8;

@@ -429,6 +429,8 @@ pub enum Match {
     LongerThan(u32),
     /// The IP packet has at most this many bytes.
     NoLongerThan(u32),
+    /// The IP header says that this many bytes follow its fixed part. At ingress, the packet still ends with Ethernet's padding.
+    Carries(Family, u16),
     /// The packet has this identification of IPv4, or this flow label of IPv6.
     Identified(Family, u16),
     NotIdentified(Family, u16),

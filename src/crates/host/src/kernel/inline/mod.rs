@@ -74,10 +74,6 @@ fn packet_bytes(family: Family, bytes: usize) -> u32 {
     (header_bytes + bytes) as u32
 }
 
-fn carries_at_most(family: Family, bytes: usize) -> Match {
-    Match::NoLongerThan(packet_bytes(family, bytes))
-}
-
 pub fn names(family: Family) -> SetNames {
     let [own, offered, used, plain, carried, taken, sending, arrived, pinned, busy, held, wire, kept] = [
         "own", "offered", "used", "plain", "carried", "taken", "sending", "arrived", "pinned", "busy", "held", "wire",
@@ -129,8 +125,8 @@ fn probe_shapes(family: Family) -> [Vec<Match>; 3] {
     let has_id = Match::Identified(family, PROBE_ID);
     [
         vec![has_id.clone(), Match::Opening],
-        vec![has_id.clone(), Match::Protocol(TCP), carries_at_most(family, SHORT_PROBE_BYTES)],
-        vec![has_id, carries_at_most(family, DATAGRAM_PROBE_BYTES)],
+        vec![has_id.clone(), Match::Protocol(TCP), Match::Carries(family, SHORT_PROBE_BYTES as u16)],
+        vec![has_id, Match::Carries(family, DATAGRAM_PROBE_BYTES as u16)],
     ]
 }
 
@@ -142,7 +138,7 @@ fn swallow_probes(family: Family) -> [Rule; 3] {
 }
 
 /// Returns the rules for a program's packet that has the number of a probe by chance. The agent's probes pass no chain, and those
-/// of a guest's own agent have another source.
+/// of a guest's own agent have another source, unless this host translates it.
 fn renumber_lookalikes(family: Family) -> [Rule; 3] {
     let comment = "keep the peer from taking the packet for a probe";
     probe_shapes(family).map(|mut matches| {
@@ -378,7 +374,7 @@ impl Draft<'_> {
 
     fn of_peer(&self, family: Family) -> Chain {
         // An instruction is a bare TCP header, so no packet with data or timestamps needs to pass its rules.
-        let is_short = carries_at_most(family, TCP_HEADER_BYTES);
+        let is_short = Match::NoLongerThan(packet_bytes(family, TCP_HEADER_BYTES));
         let mut rules = vec![Rule::new([is_short], Action::Jump("instruction".to_owned()), "")];
         rules.extend(swallow_probes(family));
         rules.extend(follow_bursts(family, false, Action::Accept));

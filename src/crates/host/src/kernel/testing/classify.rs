@@ -398,6 +398,7 @@ impl<'a> Walk<'a> {
             Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
             Match::TcpOption(_) | Match::HasDscp(_) => false,
             Match::NoLongerThan(_)
+            | Match::Carries(..)
             | Match::Identified(..)
             | Match::NotIdentified(..)
             | Match::EnteredByNameWith(_)

@@ -199,6 +199,8 @@ fn condition(condition: &Match, rule: &Rule) -> String {
             format!("meta l4proto {} @th,{},64 {:#x}", protocol(*number), 8 * offset, u64::from_be_bytes(*bytes))
         }
         Match::NoLongerThan(bytes) => format!("meta length <= {bytes}"),
+        Match::Carries(Family::V4, bytes) => format!("ip length {}", 20 + bytes),
+        Match::Carries(Family::V6, bytes) => format!("ip6 length {bytes}"),
         Match::NotIdentified(Family::V4, id) => format!("ip id != {id}"),
         Match::NotIdentified(Family::V6, id) => format!("ip6 flowlabel != {id}"),
         Match::Identified(Family::V4, id) => format!("ip id {id}"),

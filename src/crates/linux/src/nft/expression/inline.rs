@@ -3,11 +3,20 @@
 use super::{CMP_EQ, DEST, Expressions, IPV4_CHECKSUM_OFFSET, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
 use arctic_host::kernel::Family;
 
+const IPV4_HEADER_BYTES: u16 = 20;
+
 impl Expressions {
     pub(super) fn transport_bytes(&mut self, protocol: u8, offset: u32, bytes: &[u8; 8]) {
         self.protocol(protocol);
         self.payload(REG_1, TRANSPORT_HEADER, offset, 8);
         self.compare(CMP_EQ, bytes);
+    }
+
+    pub(super) fn carries(&mut self, family: Family, bytes: u16) {
+        let (offset, length) = if family == Family::V4 { (2, IPV4_HEADER_BYTES + bytes) } else { (4, bytes) };
+        self.family(family);
+        self.payload(REG_1, NETWORK_HEADER, offset, 2);
+        self.compare(CMP_EQ, &length.to_be_bytes());
     }
 
     pub(super) fn identified(&mut self, family: Family, operator: u32, id: u16) {

@@ -386,6 +386,7 @@ impl Expressions {
             Match::OriginalBytesTo(bytes) => self.original_bytes_to(*bytes),
             Match::LongerThan(bytes) => self.compare_length(connections::CMP_GT, *bytes),
             Match::NoLongerThan(bytes) => self.compare_length(CMP_LTE, *bytes),
+            Match::Carries(family, bytes) => self.carries(*family, *bytes),
             Match::Identified(family, id) => self.identified(*family, CMP_EQ, *id),
             Match::NotIdentified(family, id) => self.identified(*family, CMP_NEQ, *id),
             Match::EnteredByNameWith(start) => {
