@@ -239,8 +239,10 @@ fn a_ruleset_that_was_saved_during_a_burst_loads_and_stops_no_connection() {
     (&server).read_exact(&mut vec![0; HELD_BYTES]).unwrap();
     wait_until_nothing_is_pinned(&servers);
 
-    nft(servers.host(LONDON), &format!("flush ruleset\n{saved}"));
-    wait_until_nothing_is_pinned(&servers);
+    for start in ["", "flush ruleset\n"] {
+        nft(servers.host(LONDON), &format!("{start}{saved}"));
+        wait_until_nothing_is_pinned(&servers);
+    }
     assert_eq!(transfer(&servers, [client, server], true).finish(), COMPLETE);
 }
 
