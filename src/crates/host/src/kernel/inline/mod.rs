@@ -185,17 +185,15 @@ fn follow_bursts(family: Family, is_reversed: bool, busy: Action) -> [Rule; 2] {
 }
 
 /// Returns the last rules for a leaving packet. Only a living agent vouches for `carried`, which covers the connections in `held`.
-fn note_plain(family: Family) -> [Rule; 3] {
+fn note_plain(family: Family) -> [Rule; 4] {
     let SetNames { plain, carried, pinned, .. } = names(family);
     let purpose = "go on examining the address";
     [
         Rule::new([Match::DestIn(family, carried)], Action::Accept, purpose),
         Rule::new([Match::DestIn(family, pinned)], Action::Accept, purpose),
-        Rule::new(
-            [Match::Family(family), Match::Alive],
-            Action::RenewDest(family, plain),
-            "note that the address stays on the wire",
-        ),
+        // nft 1.1 cannot load a saved rule that names an address after this condition.
+        Rule::new([Match::NotAlive], Action::Accept, purpose),
+        Rule::new([Match::Family(family)], Action::RenewDest(family, plain), "note that the address stays on the wire"),
     ]
 }
 
