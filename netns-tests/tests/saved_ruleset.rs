@@ -99,7 +99,10 @@ fn traces() -> Vec<Table> {
 
 /// Returns the lines of the ruleset, without what changes over time and without the spellings that a load changes.
 fn listing(nft: &str) -> BTreeSet<String> {
-    let same = r"s/ expires \w+//g; s/ ([0-9]+)-\1 / \1 /g; /^\s*flags (dynamic,)?timeout$/d; /^\s*size /d";
+    let same = concat!(
+        r"s/ expires \w+//g; s/ ([0-9]+)-\1 / \1 /g; /^\s*flags (dynamic,)?timeout$/d; /^\s*size /d; ",
+        r"s/meta nfproto ipv4 (ct original ip )/\1/; s/meta nfproto ipv6 (ct original ip6 )/\1/"
+    );
     sh(&format!("set -e; listed=$({nft} -s list ruleset); printf %s \"$listed\" | sed -E '{same}'"))
         .lines()
         .map(str::to_owned)
@@ -114,6 +117,8 @@ fn programs() -> Vec<String> {
 async fn load_beside(kernel: &LinuxKernel, ruleset: &Ruleset, file: &Path) {
     for nft in programs() {
         kernel.remove_tables().await.unwrap();
+        // An inline server's table would stay, and nft 1.0 crashes on the sets that nft 1.1 has made for it.
+        sh("nft flush ruleset");
         for _ in ["before the start", "beside the agent"] {
             sh(&format!("{nft} -f {}", file.display()));
             kernel.replace_tables(ruleset).await.unwrap();
