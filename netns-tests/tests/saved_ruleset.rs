@@ -116,8 +116,7 @@ fn programs() -> Vec<String> {
 /// Loads a saved ruleset before the agent starts and beside it, and checks that the agent's rules then replace it.
 async fn load_beside(kernel: &LinuxKernel, ruleset: &Ruleset, file: &Path) {
     for nft in programs() {
-        kernel.remove_tables().await.unwrap();
-        // An inline server's table would stay, and nft 1.0 crashes on the sets that nft 1.1 has made for it.
+        // This also removes an inline server's table. nft 1.0 crashes on the sets that nft 1.1 has made for it.
         sh("nft flush ruleset");
         for _ in ["before the start", "beside the agent"] {
             sh(&format!("{nft} -f {}", file.display()));
