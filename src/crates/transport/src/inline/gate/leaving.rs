@@ -136,7 +136,7 @@ impl Gate {
             Standing::Carried => Way::Undecided,
             _ => Way::Wire,
         };
-        // Nothing takes the wire in a reload, and a reset may answer a stray segment.
+        // Without a record, the previous process has probably carried it. A reset may answer a stray segment.
         let is_adopted = !self.flows.contains_key(&flow) && !self.lacks_record && flags & RST == 0;
         let Some(entry) = Self::entry(&mut self.flows, now, flow, unseen) else {
             return if unseen == Way::Session { Way::Session } else { Way::Wire };
