@@ -35,7 +35,7 @@ pub(crate) fn host(way: &Way, name: &str) -> Host {
     way.shell(name).host().clone()
 }
 
-fn join(way: &mut Way) {
+pub(crate) fn join(way: &mut Way) {
     way.type_in("london", "arctic up --name london --inline --carry-near").unwrap();
     way.type_in("tokyo", "arctic up --name tokyo --inline --carry-near --join INVITATION").unwrap();
 }

@@ -1,14 +1,16 @@
 //! Tests on the kernel that inline servers carry only what the wire would pass, and only where that helps (sites.md §4).
 
 use crate::inline::{
-    assert_echoes, block, connect, host, inline_pair, sites, start_echo, wait_for_output, wait_until_routed,
+    assert_echoes, block, connect, host, inline_pair, join, sites, start_echo, wait_for_output, wait_until_routed,
 };
 use crate::two_servers::{IPV4, IPV6, NAMES, wait_until_each_sees_the_other};
+use netns_tests::datagram::ask_udp;
 use netns_tests::deadline::{DEADLINE, eventually};
 use netns_tests::house::{Mirror, PORT, sources, wait_for_source};
 use netns_tests::lab::Host;
 use netns_tests::recipe::Way;
 use netns_tests::world::PRODUCT;
+use std::net::SocketAddr;
 
 fn nft(host: &Host, commands: &str) {
     host.sh(&format!("nft '{commands}'")).unwrap();
@@ -327,4 +329,63 @@ fn carried_packets_skip_an_ingress_shaper_and_nothing_of_that_stays() {
 
     way.agent("tokyo").process().stop(DEADLINE).unwrap();
     assert!(!filters().contains(" bpf ") && filters().contains("mirred"), "{}", filters());
+}
+
+/// Asks tokyo's mirror in both families, through an Internet that passes neither the requests nor the replies in clear.
+fn assert_datagrams_are_carried(way: &Way) {
+    block(way, &format!("th dport {PORT}"));
+    block(way, &format!("th sport {PORT}"));
+    for [from, to] in [IPV4, IPV6] {
+        let _mirror = Mirror::start(&host(way, "tokyo"), to).unwrap();
+        let mirror = SocketAddr::new(to.parse().unwrap(), PORT);
+        assert_eq!(ask_udp(&host(way, "london"), mirror, b"secret", DEADLINE).unwrap().to_string(), from);
+    }
+}
+
+#[test]
+fn a_flow_to_which_nat_gives_the_agents_udp_port_is_carried() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let chain = format!("type nat hook postrouting priority srcnat; udp dport {PORT} masquerade to :51840");
+    nft(&host(&way, "london"), &format!("table inet translated {{ chain postrouting {{ {chain}; }}; }}"));
+    assert_datagrams_are_carried(&way);
+}
+
+/// VXLAN derives its source port from a hash of the inner flow, so any port can occur.
+#[test]
+fn a_tunnel_whose_source_port_is_the_agents_is_carried() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    for (own, other) in [(0, 1), (1, 0)] {
+        let ends = format!("local {} remote {} srcport 51840 51841 dstport 4789", IPV4[own], IPV4[other]);
+        let server = host(&way, NAMES[own]);
+        server.ip(&format!("link add vxlan0 up type vxlan id 1 {ends}")).unwrap();
+        server.ip(&format!("address add 10.99.0.{}/24 dev vxlan0", own + 1)).unwrap();
+    }
+    block(&way, "th dport 4789");
+    host(&way, "london").sh(&format!("ping -c1 -W{} 10.99.0.2", DEADLINE.as_secs())).unwrap();
+}
+
+#[test]
+fn the_agents_datagrams_stay_on_the_wire_if_firewalls_overwrite_their_fwmark_and_one_port() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    for name in NAMES {
+        let chain = "type filter hook output priority mangle; meta mark set 0";
+        nft(&host(&way, name), &format!("table inet unmarked {{ chain output {{ {chain}; }}; }}"));
+    }
+    let leaving = "chain leaving { type filter hook postrouting priority 0; udp sport 51840 udp sport set 40000; }";
+    let arriving = "chain arriving { type filter hook prerouting priority raw; udp dport 40000 udp dport set 51840; }";
+    nft(&host(&way, "london"), &format!("table inet moved {{ {leaving}; {arriving}; }}"));
+
+    join(&mut way);
+    wait_until_routed(&way);
+    assert_datagrams_are_carried(&way);
+
+    // A captured packet of an agent would count as use of the address, and so keep the challenges going.
+    for name in NAMES {
+        eventually(&format!("{name} is idle"), DEADLINE, || {
+            !host(&way, name).sh("nft list set inet arctic_inline used4").unwrap().contains("elements")
+        });
+    }
 }

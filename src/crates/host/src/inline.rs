@@ -31,7 +31,7 @@ pub struct WirePlan {
     pub taken: BTreeSet<(IpAddr, IpAddr)>,
     /// The remote addresses whose bursts have yet to end, or to be reset, whether they are taken or not.
     pub draining: BTreeSet<IpAddr>,
-    /// The protocols and ports of this agent, whose packets stay on the wire.
+    /// The protocols and ports of this agent. They help to recognise its packets, which stay on the wire.
     pub own_ports: BTreeSet<(u8, u16)>,
     /// The same for the agents of the peers.
     pub peer_ports: BTreeSet<(u8, SocketAddr)>,

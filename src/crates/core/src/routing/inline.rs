@@ -13,7 +13,7 @@ use std::{
     net::IpAddr,
 };
 
-/// Returns the protocols and ports of a member's agent. Their packets always stay on the wire.
+/// Returns the protocols and ports of a member's agent.
 pub fn agent_ports(endpoints: &[Endpoint], data_ports: DataPorts) -> impl Iterator<Item = (u8, u16)> + '_ {
     let api = endpoints.iter().map(|endpoint| (TCP, endpoint.port()));
     api.chain([(TCP, data_ports.tproxy), (UDP, data_ports.iptun)])

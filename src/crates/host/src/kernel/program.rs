@@ -374,7 +374,12 @@ pub enum Match {
     TransportBytes {
         protocol: u8,
         offset: u32,
-        bytes: [u8; 8],
+        bytes: Vec<u8>,
+    },
+    /// The byte at this offset from the start of the UDP header has at least this value.
+    UdpByteFrom {
+        offset: u32,
+        value: u8,
     },
     Dest(IpNet),
     SourcePort(u16),

@@ -3,13 +3,13 @@
 //! The kind is a path's ID or one of the constants below. The index names the receiver's keys, and its upper half the
 //! sender, so that a datagram finds its peer without a shared table of keys.
 
+use arctic_core::wire::SESSION_MARK;
+
 pub(super) const BYTES: usize = 8;
 /// The kind of the packets that hold a [`super::message::Message`]. They have packet numbers of their own.
 pub(super) const MESSAGE: u8 = 64;
 pub(super) const INITIATION: u8 = 65;
 pub(super) const RESPONSE: u8 = 66;
-/// Tells the datagrams of sessions from the others on the same port.
-const MARK: u8 = 0x80;
 const NUMBERS: u64 = 1 << 24;
 
 #[derive(Debug, Clone, Copy)]
@@ -38,12 +38,12 @@ impl Header {
     pub(crate) fn read(datagram: &[u8]) -> Option<(Self, &[u8])> {
         let (&[high, middle, low, kind, index @ ..], rest) = datagram.split_first_chunk::<BYTES>()?;
         let number = u32::from_be_bytes([0, high, middle, low]).into();
-        Some((Self { kind: kind.checked_sub(MARK)?, index: u32::from_be_bytes(index), number }, rest))
+        Some((Self { kind: kind.checked_sub(SESSION_MARK)?, index: u32::from_be_bytes(index), number }, rest))
     }
 
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         let [.., high, middle, low] = self.number.to_be_bytes();
-        out.extend_from_slice(&[high, middle, low, MARK | self.kind]);
+        out.extend_from_slice(&[high, middle, low, SESSION_MARK | self.kind]);
         out.extend_from_slice(&self.index.to_be_bytes());
     }
 

@@ -5,6 +5,7 @@ mod offloaded;
 use super::{Action, Chain, ChainKind, Elements, Family, Hook, MarkMask, Match, PeerSocket, Rule, Set, Table, sets};
 use crate::inline::{LEASE, WirePlan};
 use arctic_core::wire::{
+    PLAIN_START, SESSION_MARK, SESSION_MARK_OFFSET,
     inline::{CAPTURE_PROBE, DATAGRAM_PROBE_BYTES, PROBE_ID, Pin, SHORT_PROBE_BYTES, lease_password},
     ip::{TCP, UDP},
 };
@@ -289,9 +290,8 @@ impl Draft<'_> {
     }
 
     fn to_peer(&self, family: Family) -> Chain {
-        let is_probe = Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: CAPTURE_PROBE };
         let mut rules = vec![Rule::new(
-            [is_probe, Match::SocketUser(self.user), Match::Alive],
+            [starts_with(&CAPTURE_PROBE), Match::SocketUser(self.user), Match::Alive],
             self.capture(),
             "return the agent's capture probe",
         )];
@@ -338,17 +338,35 @@ impl Draft<'_> {
         ]
     }
 
-    fn exemptions(&self, family: Family) -> Vec<Rule> {
-        let purpose = "leave Arctic's packets on the wire";
+    /// Returns the conditions of each kind of packet that belongs to the agents.
+    fn own_shapes(&self, family: Family) -> Vec<Vec<Match>> {
         // The mark alone proves nothing. A firewall may save it with a tunnel's connection, and give it to all that the tunnel carries.
-        let is_own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
-        let mut rules = vec![Rule::new([is_own, Match::SocketUser(self.user)], Action::Accept, purpose)];
+        let is_marked = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
+        let (is_of_user, is_for_peer) = (Match::SocketUser(self.user), Match::PeerSocket(family));
+        let mut shapes = vec![vec![is_marked, is_of_user.clone()], vec![starts_with(PLAIN_START), is_of_user.clone()]];
 
-        // The ports identify the agent's packets even if a firewall has overwritten their mark.
+        // The ports identify the packets even if a firewall has overwritten their mark. One UDP port does not suffice, because NAT
+        // and VXLAN also choose it. If the user is root, the bit of a session still tells the datagrams of VXLAN apart.
+        let is_of_session =
+            Match::UdpByteFrom { offset: UDP_PAYLOAD_OFFSET + SESSION_MARK_OFFSET, value: SESSION_MARK };
         for &(protocol, port) in &self.plan.own_ports {
-            rules.push(Rule::new([Match::Protocol(protocol), Match::SourcePort(port)], Action::Accept, purpose));
+            let (has_protocol, is_from_port) = (Match::Protocol(protocol), Match::SourcePort(port));
+            if protocol == UDP {
+                shapes.push(vec![has_protocol, is_from_port.clone(), is_for_peer.clone()]);
+                shapes.push(vec![is_of_session.clone(), is_from_port, is_of_user.clone()]);
+            } else {
+                shapes.push(vec![has_protocol, is_from_port]);
+            }
         }
-        rules.push(Rule::new([Match::PeerSocket(family)], Action::Accept, purpose));
+        shapes.push(vec![is_of_session, is_of_user, is_for_peer.clone()]);
+        shapes.push(vec![Match::Protocol(TCP), is_for_peer]);
+        shapes
+    }
+
+    fn exemptions(&self, family: Family) -> Vec<Rule> {
+        let comment = "leave Arctic's packets on the wire";
+        let accept = |matches| Rule { matches, action: Action::Accept, comment: comment.to_owned() };
+        let mut rules = Vec::from_iter(self.own_shapes(family).into_iter().map(accept));
         if family == Family::V6 {
             rules.push(Rule::new([Match::NeighbourDiscovery], Action::Accept, "leave neighbour discovery on the wire"));
         }
@@ -421,8 +439,12 @@ impl Draft<'_> {
     }
 }
 
+fn starts_with(payload: &[u8]) -> Match {
+    Match::TransportBytes { protocol: UDP, offset: UDP_PAYLOAD_OFFSET, bytes: payload.to_vec() }
+}
+
 fn has_password(bytes: [u8; 8]) -> Match {
-    Match::TransportBytes { protocol: TCP, offset: TCP_SEQUENCE_OFFSET, bytes }
+    Match::TransportBytes { protocol: TCP, offset: TCP_SEQUENCE_OFFSET, bytes: bytes.to_vec() }
 }
 
 #[cfg(test)]

@@ -404,6 +404,7 @@ impl<'a> Walk<'a> {
             | Match::EnteredByNameWith(_)
             | Match::EndsIn(..)
             | Match::ConnectionIn { .. }
+            | Match::UdpByteFrom { .. }
             | Match::TransportBytes { .. } => {
                 unreachable!("only the table of an inline server has this match")
             }

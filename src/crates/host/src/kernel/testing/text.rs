@@ -196,8 +196,10 @@ fn condition(condition: &Match, rule: &Rule) -> String {
             format!("{0} daddr . th dport . {0} saddr . th sport @{set}", ip(*family))
         }
         Match::TransportBytes { protocol: number, offset, bytes } => {
-            format!("meta l4proto {} @th,{},64 {:#x}", protocol(*number), 8 * offset, u64::from_be_bytes(*bytes))
+            let value = bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte));
+            format!("meta l4proto {} @th,{},{} {value:#x}", protocol(*number), 8 * offset, 8 * bytes.len())
         }
+        Match::UdpByteFrom { offset, value } => format!("meta l4proto udp @th,{},8 >= {value:#x}", 8 * offset),
         Match::NoLongerThan(bytes) => format!("meta length <= {bytes}"),
         Match::Carries(Family::V4, bytes) => format!("ip length {}", 20 + bytes),
         Match::Carries(Family::V6, bytes) => format!("ip6 length {bytes}"),

@@ -1,15 +1,24 @@
 //! The expressions that only the table of an inline server needs.
 
-use super::{CMP_EQ, DEST, Expressions, IPV4_CHECKSUM_OFFSET, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER};
+use super::{
+    CMP_EQ, CMP_GTE, DEST, Expressions, IPV4_CHECKSUM_OFFSET, NETWORK_HEADER, REG_1, SOURCE, TRANSPORT_HEADER,
+};
+use arctic_core::wire::ip::UDP;
 use arctic_host::kernel::Family;
 
 const IPV4_HEADER_BYTES: u16 = 20;
 
 impl Expressions {
-    pub(super) fn transport_bytes(&mut self, protocol: u8, offset: u32, bytes: &[u8; 8]) {
+    pub(super) fn transport_bytes(&mut self, protocol: u8, offset: u32, bytes: &[u8]) {
         self.protocol(protocol);
-        self.payload(REG_1, TRANSPORT_HEADER, offset, 8);
+        self.payload(REG_1, TRANSPORT_HEADER, offset, bytes.len() as u32);
         self.compare(CMP_EQ, bytes);
+    }
+
+    pub(super) fn udp_byte_from(&mut self, offset: u32, value: u8) {
+        self.protocol(UDP);
+        self.payload(REG_1, TRANSPORT_HEADER, offset, 1);
+        self.compare(CMP_GTE, &[value]);
     }
 
     pub(super) fn carries(&mut self, family: Family, bytes: u16) {

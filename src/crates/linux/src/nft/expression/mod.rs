@@ -397,6 +397,7 @@ impl Expressions {
             Match::EndsIn(family, set) => self.look_up_ends(*family, set),
             Match::ConnectionIn { family, set, is_reversed } => self.look_up_connection(*family, set, *is_reversed),
             Match::TransportBytes { protocol, offset, bytes } => self.transport_bytes(*protocol, *offset, bytes),
+            Match::UdpByteFrom { offset, value } => self.udp_byte_from(*offset, *value),
             Match::Pushed => self.pushed(),
             Match::TcpOption(number) => self.tcp_option(*number),
             Match::HasDscp(family) => self.has_dscp(*family),
