@@ -31,6 +31,17 @@ fn state(host: &Host, interface: &str) -> String {
     .unwrap()
 }
 
+/// Returns the state that two listings in a row show. On a busy host, nft now and then lists the same rules twice.
+fn confirmed_state(host: &Host, interface: &str) -> String {
+    let mut latest = state(host, interface);
+    wait("two listings agree", DEADLINE, || {
+        let earlier = std::mem::replace(&mut latest, state(host, interface));
+        ensure!(earlier == latest, "{}", difference(&earlier, &latest));
+        Ok(())
+    });
+    latest
+}
+
 /// Commands that damage the agent's kernel state.
 const EDITS: [&str; 18] = [
     // Delete single rules, found by their text.
@@ -97,7 +108,7 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     let at_london = edits.map(|edit| (london, &world.cluster.london, edit));
     let at_tokyo = [(tokyo, &world.cluster.tokyo, FORWARDING.to_owned())];
     for (host, agent, edit) in at_london.chain(at_tokyo) {
-        let (before, repairs_before) = (state(host, &name), repairs(agent));
+        let (before, repairs_before) = (confirmed_state(host, &name), repairs(agent));
         host.sh(&edit).unwrap();
         let took = wait(&edit, DEADLINE, || {
             let now = state(host, &name);
@@ -112,9 +123,14 @@ fn external_changes_to_the_kernel_state_are_repaired_and_reported() {
     wait("traffic is carried again", DEADLINE, || is_carried(client));
 }
 
+/// Returns the lines between the first and the last difference, which also shows lines that have moved or occur twice.
 fn difference(before: &str, now: &str) -> String {
-    let missing = before.lines().filter(|line| !now.contains(line)).map(|line| format!("- {line}\n"));
-    let more = now.lines().filter(|line| !before.contains(line)).map(|line| format!("+ {line}\n"));
-    let lines = String::from_iter(missing.chain(more));
-    if lines.is_empty() { format!("the order of the lines has changed from\n{before}\nto\n{now}") } else { lines }
+    let (before, now) = (Vec::from_iter(before.lines()), Vec::from_iter(now.lines()));
+    let start = before.iter().zip(&now).take_while(|(old, new)| old == new).count();
+    let (before, now) = (&before[start..], &now[start..]);
+    let end = before.iter().rev().zip(now.iter().rev()).take_while(|(old, new)| old == new).count();
+
+    let missing = before[..before.len() - end].iter().map(|line| format!("\n- {line}"));
+    let more = now[..now.len() - end].iter().map(|line| format!("\n+ {line}"));
+    String::from_iter(missing.chain(more))
 }
