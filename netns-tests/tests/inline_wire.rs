@@ -385,7 +385,9 @@ fn the_agents_datagrams_stay_on_the_wire_if_firewalls_overwrite_their_fwmark_and
     // A captured packet of an agent would count as use of the address, and so keep the challenges going.
     for name in NAMES {
         eventually(&format!("{name} is idle"), DEADLINE, || {
-            !host(&way, name).sh("nft list set inet arctic_inline used4").unwrap().contains("elements")
+            let used =
+                host(&way, name).sh("nft list set inet arctic_inline used4; nft list set inet arctic_inline used6");
+            !used.unwrap().contains("elements")
         });
     }
 }

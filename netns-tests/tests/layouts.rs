@@ -1,9 +1,10 @@
 //! Runs the port forward of docs/guide/bonded-internet.md, the recipes of beside-the-router.md, and those for 1:1 NAT.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 
 use crate::inline::assert_echoes;
+use netns_tests::agent::Agent;
 use netns_tests::company::{Company, address, up};
 use netns_tests::house::{House, Mirror, PORT, SERVER, WEB, check_route_findings, sources, wait_for_source};
 use netns_tests::lab::Host;
@@ -137,6 +138,48 @@ fn a_reloaded_agent_tells_its_peers_idle_connections_from_those_of_another_machi
     wait_for_source(&london, "203.0.113.20", "198.51.100.10");
     assert_echoes(&to_peer);
     assert_echoes(&to_other);
+}
+
+/// To a table that a firewall's reload has emptied, such a reply looks like the request of another machine behind that NAT.
+#[test]
+fn a_flow_to_a_peer_behind_nat_stays_carried_after_a_late_reply_and_a_crash() {
+    require!(PRODUCT);
+    let mut company = Company::new("late").unwrap();
+    let [london, _] = cloud_server(&mut company, "london", 1, "198.51.100.10");
+    let [tokyo, _] = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
+    let [(agent, cli), (_tokyo, tokyo_cli)] = [&london, &tokyo].map(|host| company.start_agent(host).unwrap());
+    let recipe = Recipe::under(include_str!("../../docs/guide/two-servers.md"), "Behind 1:1 NAT");
+    Reader::new(&company.lab).follow(recipe, &[&cli, &tokyo_cli]).unwrap();
+    cli.ok(&["sites", "update", "--carry-near"]).unwrap();
+
+    let closed = format!(
+        "type filter hook forward priority 0
+        tcp dport {PORT} tcp flags & syn == 0 drop; udp dport {{ {PORT}, 7000 }} udp length > 8 reject"
+    );
+    company.internet.sh(&format!("nft 'table ip closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
+    let _mirror = Mirror::start(&tokyo, "172.16.2.2").unwrap();
+    let wait_until_carried = || wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    wait_until_carried();
+
+    let [client, server] = [&london, &tokyo].map(|host| host.run(|| UdpSocket::bind("0.0.0.0:7000")).unwrap());
+    let pass = |from: &UdpSocket, to: &UdpSocket, address: &str| {
+        to.set_read_timeout(Some(DEADLINE)).unwrap();
+        from.send_to(b"secret", (address, 7000)).unwrap();
+        to.recv(&mut [0; 16]).expect("the datagram is carried");
+    };
+    let (request, reply) = (|| pass(&client, &server, "203.0.113.20"), || pass(&server, &client, "198.51.100.10"));
+    request();
+    london.sh("nft flush ruleset").unwrap();
+    wait_until_carried();
+    reply();
+    request();
+    reply();
+
+    let settings = agent.settings().clone();
+    agent.kill().unwrap();
+    let _agent = Agent::start(&london, settings).unwrap();
+    wait_until_carried();
+    request();
 }
 
 #[test]

@@ -104,7 +104,7 @@ impl WireState {
         };
 
         // Without the other pins, the agent puts the same packets on the wire itself.
-        if matches!(pin, Pin::Wire | Pin::Kept | Pin::Released) {
+        if matches!(pin, Pin::Wire | Pin::Kept | Pin::Released | Pin::Begun) {
             return true;
         }
         self.busy.insert(ends, if pin == Pin::Free { self.now } else { self.now + LEASE });

@@ -286,7 +286,7 @@ impl Notice {
     }
 }
 
-/// What the kernel does with the segments of one TCP connection.
+/// What the kernel does with the segments of one TCP connection. Only [`Pin::Begun`] is about UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Pin {
     /// It treats them like all other packets between the same addresses.
@@ -302,6 +302,8 @@ pub enum Pin {
     Kept = 4,
     /// It forgets [`Self::Wire`] and [`Self::Kept`], because the connection needs neither, or is over.
     Released = 5,
+    /// It forgets that a UDP flow has seemed to begin with an arriving datagram, because the flow has begun on this host.
+    Begun = 6,
 }
 
 /// Returns the sequence and the acknowledgement number of the segment by which an agent renews its lease.
@@ -311,7 +313,8 @@ pub fn lease_password(mut secret: [u8; 8]) -> [u8; 8] {
 }
 
 impl Pin {
-    pub const ALL: [Self; 6] = [Self::Free, Self::Busy, Self::Held, Self::Wire, Self::Kept, Self::Released];
+    pub const ALL: [Self; 7] =
+        [Self::Free, Self::Busy, Self::Held, Self::Wire, Self::Kept, Self::Released, Self::Begun];
 
     /// Returns the sequence and the acknowledgement number of the segment by which an agent sets this pin.
     pub fn password(self, mut secret: [u8; 8]) -> [u8; 8] {

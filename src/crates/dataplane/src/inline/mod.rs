@@ -280,7 +280,7 @@ impl Running {
             tokio::select! {
                 biased;
                 changed = planned.changed() => if changed.is_err() { return },
-                () = self.wire.damaged() => lock(&self.admission).gate.expose(|_| true),
+                () = self.wire.damaged() => lock(&self.admission).gate.follow_damage(),
                 () = sleep(REPAIR_INTERVAL) => {}
             }
             let Some(plan) = planned.borrow_and_update().clone() else { continue };

@@ -418,7 +418,7 @@ impl Draft<'_> {
     fn set_pin(&self, family: Family, pin: Pin) -> Rule {
         let [note, forget] =
             [Action::NoteConnection, Action::ForgetConnection].map(|action| move |set| action(family, set));
-        let SetNames { plain, pinned, busy, held, wire, kept, .. } = names(family);
+        let SetNames { plain, arrived, pinned, busy, held, wire, kept, .. } = names(family);
         let mut actions = match pin {
             Pin::Free => vec![forget(busy), forget(held)],
             Pin::Busy => vec![note(busy), forget(held)],
@@ -426,8 +426,9 @@ impl Draft<'_> {
             Pin::Wire => vec![forget(kept), note(wire)],
             Pin::Kept => vec![forget(wire), note(kept)],
             Pin::Released => vec![forget(wire), forget(kept)],
+            Pin::Begun => vec![forget(arrived)],
         };
-        if !matches!(pin, Pin::Free | Pin::Released) {
+        if !matches!(pin, Pin::Free | Pin::Released | Pin::Begun) {
             actions.splice(..0, [Action::RenewSource(family, pinned), Action::ForgetSource(family, plain)]);
         }
         actions.push(Action::Drop);

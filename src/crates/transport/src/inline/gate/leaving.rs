@@ -220,6 +220,10 @@ impl Gate {
             return Way::Wire;
         }
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) else { return Way::Wire };
+        // The kernel may have taken a late reply for another machine's request, which would mislead the next process.
+        if entry.has_passed && std::mem::take(&mut entry.is_unknown_to_kernel) {
+            self.effects.push(Effect::Pin(flow, Pin::Begun));
+        }
         entry.sent_at = Some(now);
         let probe = entry.probe.get_or_insert_with(|| probe_of(captured.packet, captured.header).into());
 

@@ -17,7 +17,7 @@ use arctic_core::{
     model::Mono,
     wire::{
         inline::{Flow, Pin, Verdict},
-        ip::TCP,
+        ip::{TCP, UDP},
     },
 };
 pub use leaving::Captured;
@@ -118,6 +118,8 @@ struct Entry {
     is_missed: bool,
     /// Whether the kernel may have [`Pin::Kept`] for the connection.
     is_kept: bool,
+    /// Whether the kernel may have lost its record that the flow has begun on this host.
+    is_unknown_to_kernel: bool,
     used_at: Mono,
     /// When a datagram has last left or got a reply, and when one of the peer's flow has last arrived or been answered.
     sent_at: Option<Mono>,
@@ -184,6 +186,7 @@ impl Entry {
             is_unknown_to_peer: false,
             is_missed: false,
             is_kept: false,
+            is_unknown_to_kernel: false,
             used_at: now,
             sent_at: None,
             received_at: None,
@@ -243,6 +246,14 @@ impl Gate {
     pub fn follow_reload(&mut self, now: Mono, flows: Option<&BTreeSet<Flow>>) {
         (self.reloaded_at, self.lacks_record) = (Some(now), flows.is_none());
         flows.into_iter().flatten().for_each(|flow| self.inherit(now, *flow));
+    }
+
+    /// Notes that another program has changed the table, which may have lost its sets.
+    pub fn follow_damage(&mut self) {
+        self.expose(|_| true);
+        for (flow, entry) in &mut self.flows {
+            entry.is_unknown_to_kernel = flow.protocol == UDP && entry.is_own;
+        }
     }
 
     /// Goes on carrying a flow of the previous process of a reload, and lets its replies pass.
