@@ -140,7 +140,7 @@ fn a_reloaded_agent_tells_its_peers_idle_connections_from_those_of_another_machi
     assert_echoes(&to_other);
 }
 
-/// To a table that a firewall's reload has emptied, such a reply looks like the request of another machine behind that NAT.
+/// To a table that a firewall's reload has emptied, a late reply looks like the request of another machine behind that NAT.
 #[test]
 fn a_flow_to_a_peer_behind_nat_stays_carried_after_a_late_reply_and_a_crash() {
     require!(PRODUCT);

@@ -221,7 +221,7 @@ impl Gate {
         }
         let Some(entry) = Self::entry(&mut self.flows, now, flow, Way::Session) else { return Way::Wire };
         // The kernel may have taken a late reply for another machine's request, which would mislead the next process.
-        if entry.has_passed && std::mem::take(&mut entry.is_unknown_to_kernel) {
+        if entry.passed_at.is_some() && std::mem::take(&mut entry.is_unknown_to_kernel) {
             self.effects.push(Effect::Pin(flow, Pin::Begun));
         }
         entry.sent_at = Some(now);

@@ -547,3 +547,22 @@ fn an_adopted_connection_is_pinned_only_where_the_kernel_would_leave_it_on_the_w
         assert_eq!(is_pinned, standing == Standing::Unneeded);
     }
 }
+
+#[test]
+fn only_a_flow_whose_probe_has_passed_corrects_a_damaged_table() {
+    for passes in [true, false] {
+        // A reload also hands over the replies to other machines behind the peer's NAT, whose probes do not pass.
+        let mut pair = Pair::new([passes; 2]);
+        let [local, remote] = [CLIENT, SERVER].map(|side| (ADDRESSES[side], PORTS[side]).into());
+        let flow = Flow { protocol: UDP, local, remote };
+        pair.gates[CLIENT].follow_reload(pair.now, Some(&[flow].into()));
+        pair.gates[CLIENT].follow_damage();
+        for _ in 0..3 {
+            pair.send(CLIENT, &datagram(CLIENT));
+            pair.run(SECOND);
+        }
+
+        let corrections = pair.others.iter().filter(|effect| **effect == Effect::Pin(flow, Pin::Begun));
+        assert_eq!(corrections.count(), usize::from(passes));
+    }
+}
