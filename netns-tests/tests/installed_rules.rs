@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, net::UdpSocket};
 
 /// Returns the chains as nft lists them, without the tests of a family or a protocol, which nft leaves out if others imply them.
 fn chains() -> Vec<String> {
-    let implied = r"s/meta nfproto ipv[46] (tproxy|ip|icmpv6)/\1/; s/meta l4proto tcp (.*tcp [sdf])/\1/; s/(th|tcp|udp) ([sd]port)/\2/g";
+    let implied = r"s/meta nfproto ipv[46] (tproxy|ip|icmpv6|ct original ip)/\1/; s/meta l4proto tcp (.*tcp [sdf])/\1/; s/(th|tcp|udp) ([sd]port)/\2/g";
     let listed = sh(&format!(r"nft -s list ruleset | sed -n '/^\tchain/,/^\t}}/p' | sed -E '{implied}'"));
     listed.lines().map(str::to_owned).collect()
 }
