@@ -386,7 +386,7 @@ fn the_agents_datagrams_stay_on_the_wire_if_firewalls_overwrite_their_fwmark_and
     for name in NAMES {
         eventually(&format!("{name} is idle"), DEADLINE, || {
             let used =
-                host(&way, name).sh("nft list set inet arctic_inline used4; nft list set inet arctic_inline used6");
+                host(&way, name).sh("nft list set inet arctic_inline used4 && nft list set inet arctic_inline used6");
             !used.unwrap().contains("elements")
         });
     }
