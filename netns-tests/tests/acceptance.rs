@@ -157,6 +157,16 @@ fn files(directory: &Path) -> BTreeSet<String> {
     found
 }
 
+/// Returns the agent's files at a moment when it is replacing none. A new version has a temporary name until its rename.
+fn settled_files(agent: &Agent) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    eventually("the agent leaves no temporary file", DEADLINE, || {
+        found = files(&agent.settings().directory);
+        !found.iter().any(|name| Path::new(name).extension() == Some("new".as_ref()))
+    });
+    found
+}
+
 /// Returns whether the agent's database has a service record that is not deleted and contains `text`.
 fn is_stored(agent: &Agent, text: &str) -> bool {
     let path = agent.settings().data_dir().join("arctic.db");
@@ -208,7 +218,7 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
     wait_for_route(&sites.london, "10.91.0.0/16").unwrap();
     eventually("the kernel leads to the proxy", DEADLINE, || table().contains("tproxy"));
 
-    let written = files(&london.settings().directory);
+    let written = settled_files(&london);
     for (cidr, present) in [("10.93.0.0/16", true), ("10.91.0.0/16", false)] {
         let routes: Vec<Value> = operator.json(&["routes", "list", "--service", "l2t"]).unwrap();
         match routes.iter().find(|r| r["dest_cidr"] == cidr) {
@@ -220,7 +230,7 @@ fn a_change_is_stored_first_and_applied_by_the_agent_without_writing_files() {
         }
         eventually("the route change is applied", DEADLINE, || table().contains(cidr) == present);
     }
-    assert_eq!(files(&london.settings().directory), written, "a change must not create a file");
+    assert_eq!(settled_files(&london), written, "a change must not create a file");
     let database = [
         "data/arctic.db",
         "data/arctic.db-shm",
