@@ -19,6 +19,7 @@ use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait, wait_until_proven,
 };
 use socket2::{Domain, Protocol, Socket, Type};
+use std::io::Write;
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::slice;
 
@@ -88,6 +89,37 @@ fn either_lock_alone_stops_a_fail_closed_route() {
     let state = kernel_state(&world.sites.london);
     assert!(!state.contains("proto 97") && !state.contains("arctic"), "{state}");
     assert_eq!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
+}
+
+/// A firewall saves the fwmark of the proxy's segment in the connection, and Arctic replaces it there a moment later. On
+/// another processor, the firewall can restore it to a local client's segment in between. This firewall does so every time.
+#[test]
+fn a_local_client_cannot_pass_the_locks_with_the_fwmark_of_the_proxy() {
+    require!(PRODUCT);
+    let world = fail_closed("borrowed-mark", "");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    let TwoSites { london, server, .. } = &world.sites;
+    let listener = server.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, TALK_PORT))).unwrap();
+    let connect = |to| london.run(|| TcpStream::connect(at(to, TALK_PORT))).unwrap();
+    let clients = [[SERVER, SERVER_V6]; 2].map(|servers| servers.map(connect));
+    let _accepted = [(); 4].map(|()| listener.accept().unwrap());
+
+    // The clients must not learn of the stop, so that they can still send afterwards.
+    let deaf = format!("chain deaf {{ type filter hook input priority 0; tcp sport {TALK_PORT} drop; }}");
+    let restore = format!("tcp dport {TALK_PORT} ct label set 96 meta mark set 0xfff00000 counter");
+    let restoring = format!("chain restoring {{ type route hook output priority mangle; {restore}; }}");
+    london.sh(&format!("nft 'table inet marks {{ {deaf}; {restoring}; }}'")).unwrap();
+    let send = |clients: &[TcpStream]| {
+        clients.iter().for_each(|mut client| client.write_all(b"secret").unwrap());
+    };
+
+    send(&clients[0]);
+    world.cluster.london.stop().unwrap();
+    send(&clients[1]);
+
+    assert_blocked(&world.sites);
+    assert!(!london.sh("nft list table inet marks").unwrap().contains("packets 0 "), "no segment got the fwmark");
+    assert_eq!(plaintext.packets(), 0);
 }
 
 #[test]
@@ -421,7 +453,7 @@ fn a_captured_packet_is_dropped_while_routing_does_not_lead_it_to_the_agent() {
         sessions.iter().for_each(|session| pass(session, session).unwrap());
         while_paused(&mut world, |sites| {
             sites.london.sh(damage).unwrap();
-            sessions.iter().for_each(|mut session| std::io::Write::write_all(&mut session, b"x").unwrap());
+            sessions.iter().for_each(|mut session| session.write_all(b"x").unwrap());
             assert_blocked(sites);
         });
         world.wait_until_carried(DEADLINE);

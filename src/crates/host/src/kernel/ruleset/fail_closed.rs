@@ -162,6 +162,8 @@ impl Ruleset {
         let own = self.mask.own();
         rules![
             [IS_NOT_TCP, Match::Opening].map(|kind| self.doubt_own_mark(&[kind])),
+            // A firewall can restore the proxy's fwmark to a local client's segment before `last_postrouting` has replaced it.
+            self.doubt_own_mark(&[self.is_remembered(), Match::SourceLocal]),
             accept([self.has_mark(own)], "skip a packet of the agent"),
             // The chain `fail_closed` runs after routing, where the socket cannot be read.
             rule(
