@@ -157,7 +157,7 @@ fn files(directory: &Path) -> BTreeSet<String> {
     found
 }
 
-/// Returns the agent's files at a moment when it is replacing none. A new version has a temporary name until its rename.
+/// Lists the agent's files once none has the suffix `.new`, which a file has until it is renamed into place.
 fn settled_files(agent: &Agent) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     eventually("the agent leaves no temporary file", DEADLINE, || {
