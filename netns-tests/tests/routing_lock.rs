@@ -25,6 +25,8 @@ use std::slice;
 
 /// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
 const DELETE_POLICY_RULES: &str = "for f in -4 -6; do while ip $f rule del protocol 97 2>/dev/null; do :; done; done";
+const ONLY_DEFAULT_ROUTES: &str = "for f in -4 -6; do ip $f route | awk '/ via /{print $1, $3}' | while read net hop; do \
+                                   ip $f route del $net; ip $f route replace default via $hop; done; done";
 const SSH_PORT: u16 = 22;
 const TALK_PORT: u16 = 7100;
 
@@ -93,10 +95,7 @@ fn either_lock_alone_stops_a_fail_closed_route() {
 
 /// A firewall saves the fwmark of the proxy's segment in the connection, and Arctic replaces it there a moment later. On
 /// another processor, the firewall can restore it to a local client's segment in between. This firewall does so every time.
-#[test]
-fn a_local_client_cannot_pass_the_locks_with_the_fwmark_of_the_proxy() {
-    require!(PRODUCT);
-    let world = fail_closed("borrowed-mark", "");
+fn assert_that_the_fwmark_of_the_proxy_leaks_nothing(world: World) {
     let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
     let TwoSites { london, server, .. } = &world.sites;
     let listener = server.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, TALK_PORT))).unwrap();
@@ -115,11 +114,32 @@ fn a_local_client_cannot_pass_the_locks_with_the_fwmark_of_the_proxy() {
 
     send(&clients[0]);
     world.cluster.london.stop().unwrap();
+    let before = london.sh("nft list table inet marks").unwrap();
     send(&clients[1]);
 
     assert_blocked(&world.sites);
-    assert!(!london.sh("nft list table inet marks").unwrap().contains("packets 0 "), "no segment got the fwmark");
+    assert_ne!(london.sh("nft list table inet marks").unwrap(), before, "no segment got the fwmark after the stop");
     assert_eq!(plaintext.packets(), 0);
+}
+
+#[test]
+fn a_local_client_cannot_pass_the_locks_with_the_fwmark_of_the_proxy() {
+    require!(PRODUCT);
+    assert_that_the_fwmark_of_the_proxy_leaks_nothing(fail_closed("borrowed-mark", ""));
+}
+
+#[test]
+fn a_local_client_cannot_pass_a_hold_with_the_fwmark_of_the_proxy() {
+    require!(PRODUCT);
+    let world = World::prepared("borrowed-hold", Profile::CLEAN, |sites| {
+        // A network is held only if the default route leads there, and the target cannot prove its key that way.
+        sites.london.sh(ONLY_DEFAULT_ROUTES).unwrap();
+        let drop = "tcp dport 8080 ip daddr 10.71.2.0/23 drop; tcp dport 8080 ip6 daddr fd71:2::/31 drop";
+        let chain = format!("chain unproved {{ type filter hook prerouting priority -400; {drop}; }}");
+        sites.tokyo.sh(&format!("nft 'table inet unproved {{ {chain}; }}'")).unwrap();
+    });
+    world.wait_until_carried(DEADLINE);
+    assert_that_the_fwmark_of_the_proxy_leaks_nothing(world);
 }
 
 #[test]
@@ -524,9 +544,7 @@ fn under_a_default_route_the_gateways_datagrams_are_dropped_with_the_device_and_
         operator.ok(&["routes", "delete", "--service", &world.tcp, "--route", route, "--yes", "--wait"]).unwrap();
     }
     // A more specific route of the host would come before Arctic's default route.
-    let only_defaults = "for f in -4 -6; do ip $f route | awk '/ via /{print $1, $3}' | while read net hop; do \
-                         ip $f route del $net; ip $f route replace default via $hop; done; done";
-    world.sites.london.sh(only_defaults).unwrap();
+    world.sites.london.sh(ONLY_DEFAULT_ROUTES).unwrap();
     world.wait_until_carried(DEADLINE);
     wait("the gateway's own traffic is carried", DEADLINE, || {
         for to in [SERVER, SERVER_V6] {

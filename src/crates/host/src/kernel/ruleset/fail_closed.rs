@@ -84,7 +84,11 @@ impl Ruleset {
         // An unbound socket is routed before it has a source, so the routing lock stops it even for another source's route.
         let output = rules![
             jump([Match::Unconfirmed, Match::Protocol(TCP), Match::NotOpening], "lock_revived"),
-            holding.clone().map(|holding| rules![self.doubt_own_mark(&[IS_NOT_TCP]), holding]),
+            holding.clone().map(|holding| rules![
+                self.doubt_own_mark(&[IS_NOT_TCP]),
+                self.doubt_mark_of_local_client(),
+                holding
+            ]),
             dispatch("lock_own"),
             (!self.guards.is_empty()).then(|| goto([at_dead_end()], "lock_own")),
         ];
@@ -158,12 +162,17 @@ impl Ruleset {
         ]
     }
 
+    /// A firewall can save the fwmark of the proxy's segment in the connection, and restore it to a local client's next segment.
+    /// `last_postrouting` replaces the saved mark only a moment later, and not at all after a stop.
+    fn doubt_mark_of_local_client(&self) -> Option<Rule> {
+        self.doubt_own_mark(&[self.is_remembered(), Match::SourceLocal])
+    }
+
     fn lock_own(&self) -> Vec<Rule> {
         let own = self.mask.own();
         rules![
             [IS_NOT_TCP, Match::Opening].map(|kind| self.doubt_own_mark(&[kind])),
-            // A firewall can restore the proxy's fwmark to a local client's segment before `last_postrouting` has replaced it.
-            self.doubt_own_mark(&[self.is_remembered(), Match::SourceLocal]),
+            self.doubt_mark_of_local_client(),
             accept([self.has_mark(own)], "skip a packet of the agent"),
             // The chain `fail_closed` runs after routing, where the socket cannot be read.
             rule(
