@@ -105,6 +105,7 @@ fn assert_that_the_fwmark_of_the_proxy_leaks_nothing(world: World) {
 
     // The clients must not learn of the stop, so that they can still send afterwards.
     let deaf = format!("chain deaf {{ type filter hook input priority 0; tcp sport {TALK_PORT} drop; }}");
+    // The label 96 says that the flow is carried, and the fwmark is that of the agent's sockets.
     let restore = format!("tcp dport {TALK_PORT} ct label set 96 meta mark set 0xfff00000 counter");
     let restoring = format!("chain restoring {{ type route hook output priority mangle; {restore}; }}");
     london.sh(&format!("nft 'table inet marks {{ {deaf}; {restoring}; }}'")).unwrap();
